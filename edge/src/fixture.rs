@@ -122,7 +122,7 @@ impl Store {
     pub fn followed_by(self, old: &Self) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("snapshot");
-        self.local.open_dump(|_| ()).unwrap().0.write(&file, None).unwrap();
+        self.local.open_dump(|_| ()).0.write(&file, None).unwrap();
         old.local.install(&file).unwrap();
         *old.chain.lock() = std::mem::take(&mut *self.chain.lock());
         Self { local: old.local.clone(), chain: old.chain.clone(), ..self }

@@ -80,7 +80,7 @@ fn snapshot_file() -> Vec<u8> {
     }
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("seed.snap");
-    let (dump, ()) = local.open_dump(|_| ()).expect("no scan is open");
+    let (dump, ()) = local.open_dump(|_| ());
     dump.write(&path, None).expect("a file");
     [vec![0], std::fs::read(path).expect("it was just written")].concat()
 }

@@ -14,9 +14,9 @@ use cinnabar_runtime::{ClusterId, LogFormat, MemberLimits, NodeName, TlsFiles, u
 use serde::{Deserialize, Serialize};
 
 use crate::limits::{
-    CACHE_BYTES_DEFAULT, DOWNSTREAMS, ENGINE_CACHE_BYTES_DEFAULT, HTTP_REQUESTS, LOCAL_CONNECTIONS_DEFAULT,
-    LOCAL_CONNECTIONS_PER_USER_DEFAULT, LOCAL_REQUESTS, LOG_KEEP_BYTES_DEFAULT, RELAY_FAN_OUT_DEFAULT, RELAY_TIER_MAX,
-    SCRUB_BYTES_PER_SECOND_DEFAULT, UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT, WATCHES,
+    CACHE_BYTES_DEFAULT, DOWNSTREAMS, HTTP_REQUESTS, LOCAL_CONNECTIONS_DEFAULT, LOCAL_CONNECTIONS_PER_USER_DEFAULT,
+    LOCAL_REQUESTS, LOG_KEEP_BYTES_DEFAULT, RELAY_FAN_OUT_DEFAULT, RELAY_TIER_MAX, SCRUB_BYTES_PER_SECOND_DEFAULT,
+    UPSTREAMS_MAX, VALUE_CACHE_BYTES_DEFAULT, WATCHES,
 };
 use crate::metrics::Metrics;
 use crate::relays::{self, Discovery};
@@ -91,9 +91,6 @@ macro_rules! node_config {
             /// Bytes of the read cache.
             #[serde(default = "cache_bytes")]
             pub cache_bytes: Bytes,
-            /// Bytes of pages that the engine may keep in memory.
-            #[serde(default = "engine_cache_bytes")]
-            pub engine_cache_bytes: Bytes,
             /// Bytes of log that are kept for nodes that fall behind. Nodes further behind take a snapshot.
             #[serde(default = "log_keep_bytes")]
             pub log_keep_bytes: Bytes,
@@ -129,7 +126,6 @@ macro_rules! node_config {
                     attributes: self.attributes.clone(),
                     log: self.log.clone(),
                     cache_bytes: self.cache_bytes.0,
-                    engine_cache_bytes: self.engine_cache_bytes.0,
                     log_keep_bytes: self.log_keep_bytes.0,
                     scrub_bytes_per_second: self.scrub_bytes_per_second.0,
                 }
@@ -210,7 +206,6 @@ pub struct NodeConfig {
     pub attributes: Vec<String>,
     pub log: LogConfig,
     pub cache_bytes: u64,
-    pub engine_cache_bytes: u64,
     pub log_keep_bytes: u64,
     pub scrub_bytes_per_second: u64,
 }
@@ -381,10 +376,6 @@ fn fresh_within() -> DurationMs {
 
 fn cache_bytes() -> Bytes {
     Bytes(CACHE_BYTES_DEFAULT)
-}
-
-fn engine_cache_bytes() -> Bytes {
-    Bytes(ENGINE_CACHE_BYTES_DEFAULT)
 }
 
 fn value_cache_bytes() -> Bytes {

@@ -33,12 +33,26 @@ pub const LOG_HELD_AFTER_MS: u64 = 5 * 60 * 1000;
 /// Interval between two checks for log entries to purge, in milliseconds.
 pub const PURGE_INTERVAL_MS: u64 = 1_000;
 
-/// Entries applied as one range, with one state hash and one batch in the store.
+/// Entries applied as one range, with one state hash.
 pub const RANGE_ENTRIES_MAX: usize = 256;
 /// Bytes of a stored key: the internal keys of a namespace contain a client's key.
 pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 32;
-/// Largest value that the engine stores next to its key, in bytes. Longer ones are in value files.
-pub const INLINE_BYTES_MAX: usize = 127;
+/// Largest value that a table has next to its key, in bytes. Longer ones are in value files. Part of the state hash.
+pub const INLINE_BYTES_MAX: usize = 512;
+/// Size at which a block of a table is closed, in bytes. A read checks one whole block.
+pub const BLOCK_BYTES: usize = 384;
+/// Bytes of blocks for which a table keeps one key in memory.
+pub const FENCE_BYTES: usize = 16 * 1024;
+/// Bytes of blocks at which a table is closed. It is built in memory.
+pub const TABLE_BYTES: usize = 4 * 1024 * 1024;
+/// The same for a simulated host: even a short history then has merges of many steps.
+pub const SIMULATED_TABLE_BYTES: usize = 1024;
+/// Size that a smaller run counts as when merges are planned, in bytes.
+pub const RUN_BYTES_MIN: usize = 8 * 1024;
+/// Runs on disk above which flushes wait for merges.
+pub const RUNS_MAX: usize = 48;
+/// Bytes that may be written in a second while runs are merged for the sake of readers.
+pub const CALM_BYTES_MAX: u64 = 128 * 1024;
 /// Smallest size at which a value file is closed and the next one begins, in bytes.
 pub const VALUE_FILE_BYTES_MIN: u32 = 16 * 1024 * 1024;
 /// The same for a simulated host: even a short history then has many files, and cleans them.
@@ -47,7 +61,7 @@ pub const SIMULATED_VALUE_FILE_BYTES: u32 = 2 * 1024;
 pub const VALUE_FILE_PART: u64 = 128;
 /// Size at which a value file is always closed, in bytes.
 pub const VALUE_FILE_BYTES_MAX: u32 = 1024 * 1024 * 1024;
-/// Value files of one state, enough for 3 TiB. Each is open all the time, and has 12 bytes in every engine batch.
+/// Value files of one state, enough for 3 TiB. Each is open all the time, and has 12 bytes in the manifest.
 pub const VALUE_FILES_MAX: usize = 4096;
 /// Bytes of values that are collected for one write to a value file.
 pub const VALUE_BUFFER_BYTES: usize = 256 * 1024;
@@ -55,29 +69,23 @@ pub const VALUE_BUFFER_BYTES: usize = 256 * 1024;
 pub const WASTE_PERCENT_MAX: u64 = 40;
 /// Replaced values that never start cleaning, as a number of the smallest files.
 pub const WASTE_FILES: u64 = 4;
-/// Bytes of a value file that are cleaned between two engine batches, unless writes require more.
-pub const CLEAN_STEP_BYTES: u32 = 1024 * 1024;
+/// Bytes of a value file that are cleaned between two flushes, unless writes require more.
+pub const CLEAN_STEP_BYTES: u32 = 2 * 1024 * 1024;
 /// Bytes that are cleaned for each written byte while the files waste too much. The file that is cleaned then has more
 /// than a quarter of waste, so cleaning frees more than writes add.
 pub const CLEANED_PER_WRITTEN: usize = 4;
-/// Bytes of records in memory that are applied but not yet in the engine; above this, `apply` waits.
-pub const PENDING_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// Records in one engine batch, unless a single range has more. Readers that miss the cache wait for the batch.
-pub const BATCH_RECORDS: usize = 512;
-/// Bytes of keys and values in one engine batch, likewise. The value files are synced once for each batch.
-pub const BATCH_BYTES: usize = 4 * 1024 * 1024;
-/// Time during which applied ranges are collected into one engine batch, in milliseconds.
-pub const GATHER_MS: u64 = 100;
+/// Bytes of applied records in memory at which they are written to the disk at once.
+pub const FLUSH_BYTES: usize = 4 * 1024 * 1024;
+/// Bytes of them above which `apply` waits.
+pub const PENDING_BYTES_MAX: usize = 24 * 1024 * 1024;
+/// Bytes of them that one `apply` may merge.
+pub const MEMORY_MERGE_BYTES_MAX: usize = 1024 * 1024;
 /// Keys that are read from the engine at once while all are read.
 pub const ENGINE_PAGE_KEYS: usize = 512;
 /// Bytes of disk for the fetched values of namespaces in cache mode.
 pub const VALUE_CACHE_BYTES_DEFAULT: u64 = 1024 * 1024 * 1024;
-/// Bytes of the read cache.
+/// Bytes of the cache of long values.
 pub const CACHE_BYTES_DEFAULT: u64 = 512 * 1024 * 1024;
-/// Largest value that a write puts into the read cache before anybody has read its key, in bytes.
-pub const CACHED_UNREAD_BYTES_MAX: usize = 512;
-/// Bytes that the engine may keep in memory.
-pub const ENGINE_CACHE_BYTES_DEFAULT: u64 = 64 * 1024 * 1024;
 /// Items of an engine batch per round that frees the objects which the batch replaced. A round frees up to 512 objects;
 /// an item is estimated to leave about four.
 pub const ENGINE_ITEMS_PER_ROUND: usize = 64;
@@ -94,8 +102,8 @@ pub const REPAIR_RECORDS: usize = 32;
 pub const REPAIR_ANSWER_MS_MAX: u64 = 5_000;
 /// Longest pause between two attempts at a repair, in milliseconds.
 pub const REPAIR_PAUSE_MS_MAX: u64 = 30_000;
-/// Keys that are read from the engine at once while their values are checked.
-pub const CHECKED_KEYS: usize = 128;
+/// Keys that are examined in one step of moving the values out of a damaged file.
+pub const SALVAGED_KEYS: usize = 256 * 1024;
 /// Bytes that the scrub checks in a second.
 pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 1024 * 1024;
 /// Factor by which the scrub is faster after damage was found.
@@ -137,9 +145,10 @@ pub const TICK_MS: u64 = 1_000;
 pub const SCANS: MemberLimits = MemberLimits { others_max: 64, core_max: 32, per_caller_max: 16 };
 /// Longest time between two pages of a scan, in milliseconds.
 pub const SCAN_IDLE_MS_MAX: u64 = 10_000;
-/// Bytes of overwritten records kept for open scans. Above this, the oldest scan is ended; scans of the core are ended
-/// last.
-pub const SCAN_UNDO_BYTES_MAX: usize = 32 * 1024 * 1024;
+/// Bytes of tables in memory that open scans keep. Above this, scans are ended; those of the core last.
+pub const SCAN_MEMORY_BYTES_MAX: usize = 128 * 1024 * 1024;
+/// Bytes written to the store after which a caller's scan is ended: it keeps replaced files on the disk.
+pub const SCAN_OVERTAKEN_BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// Bytes of frames kept for downstreams that are close to the tip.
 pub const FEED_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -210,15 +219,8 @@ pub const SNAPSHOT_IDLE_MS_MAX: u64 = 2 * 60 * 1000;
 pub const RESTORE_SILENT_MS_MAX: u64 = 30_000;
 /// Bytes of the buffers through which snapshot files are written and read.
 pub const SNAPSHOT_BUFFER_BYTES: usize = 256 * 1024;
-/// Bytes of one engine batch while a snapshot is imported.
-pub const IMPORT_BATCH_BYTES: usize = 128 * 1024;
-/// Bytes of such batches after which an import waits for the disk: the engine keeps unwritten data in memory.
-pub const IMPORT_SYNC_BYTES: usize = 1024 * 1024;
-/// Bytes of pages that the engine keeps in memory while a snapshot is imported: records come in key order, and none is
-/// read again. The engine is reopened for serving.
-pub const IMPORT_ENGINE_CACHE_BYTES: u64 = 1024 * 1024;
 /// Largest header of a snapshot, in bytes.
-pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 256 * 1024;
+pub const SNAPSHOT_HEADER_BYTES_MAX: usize = 384 * 1024;
 
 /// Bytes of the writes that wait for an answer on one voter, including those that other voters forward to it.
 pub const WRITE_BYTES_MAX: usize = 64 * 1024 * 1024;
@@ -241,7 +243,7 @@ pub const WRITE_WAIT_MS_MAX: u64 = 10_000;
 pub const DISK_RESERVE_BYTES: u64 = 64 * 1024 * 1024;
 /// Free bytes that the cleaning of value files leaves.
 pub const CLEANING_RESERVE_BYTES: u64 = DISK_RESERVE_BYTES / 2;
-/// Approximate bytes on disk for each byte of an entry: one in the log, the others in the engine.
+/// Approximate bytes on disk for each byte of an entry: one in the log, the others in the state.
 pub const DISK_BYTES_PER_WRITTEN: u64 = 3;
 /// Free bytes that snapshots must leave, both made and fetched ones, so that writes continue. Below this, no log is
 /// kept for joining nodes.
@@ -282,7 +284,7 @@ const _: () = assert!(FRAME_BYTES_TARGET <= FEED_BYTES_MAX && FRAME_BYTES_MAX <=
 const _: () = assert!(UPSTREAM_SILENT_MS_MAX < UPSTREAM_STILL_MS_MAX && UPSTREAM_STILL_MS_MAX < UPSTREAM_BEHIND_MS_MAX);
 const _: () = assert!(UPSTREAM_STILL_MS_MAX < VOTERS_AFTER_MS);
 const _: () = assert!(CLEANED_PER_WRITTEN as u64 * WASTE_PERCENT_MAX > 100 + WASTE_PERCENT_MAX);
-const _: () = assert!(CLEAN_STEP_BYTES as usize > 2 * RECORD_BYTES_MAX && 2 * BATCH_BYTES < PENDING_BYTES_MAX);
+const _: () = assert!(CLEAN_STEP_BYTES as usize > 2 * RECORD_BYTES_MAX && 2 * FLUSH_BYTES < PENDING_BYTES_MAX);
 const _: () = assert!(FRAME_GAP_MS_MAX < TICK_MS && TICK_MS < UPSTREAM_SILENT_MS_MAX);
 const _: () =
     assert!(SNAPSHOT_REUSE_MS + SNAPSHOT_IDLE_MS_MAX < LOG_HELD_AFTER_MS && LOG_HELD_AFTER_MS < LOG_HELD_MS_MAX);

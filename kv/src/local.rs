@@ -22,11 +22,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use crate::changes::ChangeRing;
 use crate::files::{read_if_there, replace_file, unless_missing};
 use crate::formats::Formats;
-use crate::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT, IMPORT_ENGINE_CACHE_BYTES, REPLAYS_MAX};
+use crate::limits::{CACHE_BYTES_DEFAULT, REPLAYS_MAX};
 use crate::log::LogEntry;
 use crate::namespaces::{At, Found, View, ViewError, Viewer};
 use crate::snapshot::{self, Dump, Header, SnapshotError};
-use crate::state::{Outcome, Point, Read, Selection, State, StateWriter};
+use crate::state::{Outcome, Point, Read, RecordWriter, Selection, State, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
 
 pub(crate) const CURRENT_FILE: &str = "CURRENT";
@@ -69,16 +69,13 @@ pub struct LocalOptions {
     pub dir: Option<PathBuf>,
     /// The namespaces that a new state keeps. An existing state keeps those that it was built with.
     pub selection: Selection,
-    /// Bytes of the read cache.
+    /// Bytes of the cache of long values.
     pub cache_bytes: u64,
-    /// Bytes that the engine may keep in memory.
-    pub engine_cache_bytes: u64,
 }
 
 impl Default for LocalOptions {
     fn default() -> Self {
-        let (cache_bytes, engine_cache_bytes) = (CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT);
-        Self { dir: None, selection: Selection::default(), cache_bytes, engine_cache_bytes }
+        Self { dir: None, selection: Selection::default(), cache_bytes: CACHE_BYTES_DEFAULT }
     }
 }
 
@@ -104,35 +101,25 @@ pub struct Local {
 
 fn engine_in(options: &LocalOptions, name: &str) -> Result<Arc<dyn Engine>, StoreError> {
     Ok(match &options.dir {
-        Some(dir) => store::open(&dir.join(name), options.engine_cache_bytes)?,
+        Some(dir) => store::open(&dir.join(name))?,
         None => Arc::new(MemoryEngine::default()),
     })
 }
 
-/// Fills a new engine for the state at `index`; returns its name, too. An engine on disk uses as little memory as
-/// possible for this, and is reopened for serving. After an error, its directory is removed.
-fn filled<T, E: From<StoreError> + From<io::Error>>(
-    options: &LocalOptions,
-    index: u64,
-    fill: impl FnOnce(Arc<dyn Engine>) -> Result<T, E>,
-) -> Result<(String, Arc<dyn Engine>, T), E> {
+/// Builds the state at `index` from a snapshot file; returns its name, too. After an error, its directory is removed.
+fn imported(options: &LocalOptions, index: u64, file: &Path) -> Result<(String, Header, RecordWriter), SnapshotError> {
     let mut name = format!("{STATE_PREFIX}{index:020}");
-    let Some(dir) = &options.dir else {
-        let engine = engine_in(options, &name)?;
-        return Ok((name, engine.clone(), fill(engine)?));
-    };
-    // A second state at the same index must not write into the directory that is served.
-    if current_name(dir)?.as_ref() == Some(&name) {
-        name.push_str("-again");
+    if let Some(dir) = &options.dir {
+        // A second state at the same index must not write into the directory that is served.
+        if current_name(dir)?.as_ref() == Some(&name) {
+            name.push_str("-again");
+        }
+        unless_missing(fs::remove_dir_all(dir.join(&name)))?;
     }
-    let directory = dir.join(&name);
-    if fs::exists(&directory) {
-        fs::remove_dir_all(&directory)?;
-    }
-    let small = store::open(&directory, options.engine_cache_bytes.min(IMPORT_ENGINE_CACHE_BYTES));
-    let done = small.map_err(E::from).and_then(fill).and_then(|found| Ok((engine_in(options, &name)?, found)));
-    let (engine, found) = done.inspect_err(|_| drop(fs::remove_dir_all(&directory)))?;
-    Ok((name, engine, found))
+    let import = || snapshot::import(file, engine_in(options, &name)?, &options.selection, |_| {});
+    let remove = |_: &SnapshotError| drop(options.dir.as_ref().map(|dir| fs::remove_dir_all(dir.join(&name))));
+    let (header, records) = import().inspect_err(remove)?;
+    Ok((name, header, records))
 }
 
 /// The state that a file in the directory names; none if the file is missing or names none.
@@ -217,15 +204,13 @@ impl Local {
             }
             wrong = named_in(dir, WRONG_FILE)?.as_ref() == Some(&name);
         }
-        let engine = engine_in(&options, &name)?;
-        let (state, mut writer) = State::open(engine, options.cache_bytes)?;
+        let records = RecordWriter::open(engine_in(&options, &name)?, &options.selection)?;
+        let (state, mut writer) = State::start(records, options.cache_bytes)?;
         writer.formats = formats;
         // Only now is it certain that no newer version wrote this directory.
         if let Some(dir) = &options.dir {
             remove_others(dir, &name)?;
         }
-        // Data that an earlier process left in the kernel's cache counts as durable only from here on.
-        state.make_durable()?;
         let applied = state.applied_index();
         let changes = options.dir.as_ref().and_then(|dir| stored_changes(dir, &state.point()));
         Ok(Arc::new(Self {
@@ -396,14 +381,11 @@ impl Local {
 
     /// Opens a dump of the state at its tip. `at_tip` is called with the point; until it returns, nothing can be
     /// applied.
-    ///
-    /// # Errors
-    /// If too many scans are open.
-    pub fn open_dump<T>(&self, at_tip: impl FnOnce(&Point) -> T) -> Result<(Dump, T), SnapshotError> {
+    pub fn open_dump<T>(&self, at_tip: impl FnOnce(&Point) -> T) -> (Dump, T) {
         let writer = self.writer.lock();
-        let dump = Dump::open(&writer)?;
+        let dump = Dump::new(writer.state().snapshot());
         let found = at_tip(&dump.point);
-        Ok((dump, found))
+        (dump, found)
     }
 
     /// Builds a new state from a snapshot file while the old one is served, and replaces the old one if the hashes
@@ -414,15 +396,15 @@ impl Local {
     pub fn install(&self, file: &Path) -> Result<Header, SnapshotError> {
         let index = snapshot::read_header(file)?.index;
         self.stale.store(true, Ordering::Release);
-        let (name, engine, header) = filled(&self.options, index, |engine| snapshot::import(file, &engine))?;
-        let (state, mut fresh) = State::open(engine, self.options.cache_bytes)?;
+        let (name, header, records) = imported(&self.options, index, file)?;
+        let (state, mut fresh) = State::start(records, self.options.cache_bytes)?;
         if let Some(dir) = &self.options.dir {
             replace_file(dir, CURRENT_FILE, name.as_bytes())?;
         }
         let mut writer = self.writer.lock();
         fresh.formats = writer.formats.clone();
         *writer = fresh;
-        drop(self.changes.restart_with(header.index, || self.current.swap(state)));
+        let old = self.changes.restart_with(header.index, || self.current.swap(state));
         // The committed index of another store says nothing about this one.
         self.committed.store(header.index, Ordering::Release);
         self.wrong.store(false, Ordering::Release);
@@ -430,6 +412,7 @@ impl Local {
         self.stale.store(false, Ordering::Release);
         self.applied.send_replace(header.index);
         drop(writer);
+        old.retire();
         if let Some(dir) = &self.options.dir {
             unless_missing(fs::remove_file(dir.join(WRONG_FILE)))?;
             remove_others(dir, &name)?;

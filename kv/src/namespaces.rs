@@ -1,7 +1,7 @@
 //! Reads of namespaces: what this node serves, and what was committed earlier.
 //!
-//! Flow: a read takes a key's newest version together with the namespace's state, both after the same entry. If that
-//! version is not the wanted one, it follows the chain of older versions, which only trimming changes.
+//! Flow: a read takes a key's newest version and the namespace's state from one snapshot. If that version is not the
+//! wanted one, it follows the chain of older versions.
 //! Invariant: all reads with one [`At`] see one table; if its versions are no longer stored, they fail.
 
 mod access;
@@ -19,9 +19,9 @@ use cinnabar_kv_api::namespace::Machine;
 pub use self::access::{Access, Denied, LocalUser};
 pub use self::history::{DiffPage, DiffPosition, Difference};
 pub use self::scan::{Chunk, Page, PageRequest};
-use crate::state::namespace::{Blob, Change, Kind, Namespace, Namespaces, Publish, Version, decode};
+use crate::state::namespace::{Blob, Change, Kind, Namespace, Namespaces, Publish, Version, decode, decode_keys};
 use crate::state::scan::ScanError;
-use crate::state::{Record, State};
+use crate::state::{Record, Snapshot, State, Value};
 use crate::store::StoreError;
 
 /// The state that a read is of.
@@ -98,7 +98,8 @@ pub struct View {
 /// A namespace after one entry, and the state of it that is read.
 struct Reading<'a> {
     view: &'a View,
-    space: Arc<Namespace>,
+    snapshot: &'a Snapshot,
+    space: &'a Namespace,
     index: u64,
     /// None for committed records.
     machine: Option<&'a Machine>,
@@ -115,39 +116,31 @@ impl View {
     /// # Errors
     /// [`ViewError`]; with [`At::Tip`] only errors of the store.
     pub fn get(&self, key: &[u8], at: At) -> Result<Found, ViewError> {
-        match self.find(key, at) {
-            // The version was replaced and trimmed during the read.
-            Err(ViewError::Gone { .. }) if at == At::Tip => self.find(key, at),
-            found => found,
-        }
-    }
-
-    fn find(&self, key: &[u8], at: At) -> Result<Found, ViewError> {
-        let (index, start) = self.state.at_tip(|applied, namespaces| {
-            let (index, reading) = self.reading(applied, namespaces, key, at)?;
-            let Some(reading) = reading else { return Ok::<_, ViewError>((index, None)) };
-            let start = reading.start(&key[reading.space.prefix.len()..], self.stored(key)?)?;
-            Ok((index, Some((reading, start))))
-        })?;
+        let tip = self.state.tip();
+        let (index, reading) = self.reading(&tip, key, at)?;
         let mut found = Found { record: None, expires_ms: 0, index };
-        if let Some((reading, start)) = start
-            && let key = &key[reading.space.prefix.len()..]
-            && let Some(version) = reading.resolve(key, start)?
-            && let Some(value) = self.value(&reading.space, key, &version)?
+        if let Some(reading) = reading
+            && let relative = &key[reading.space.prefix.len()..]
+            && let Some(Version { written, expires_ms, value: Some(blob), .. }) =
+                reading.resolve(relative, version_in(&tip, key)?)?
         {
-            (found.record, found.expires_ms) = (Some(Record { mod_index: version.written, value }), version.expires_ms);
+            let value = match blob {
+                Blob::Inline(value) => value,
+                parts => self.blob(&tip, reading.space, written, relative, &parts)?,
+            };
+            (found.record, found.expires_ms) = (Some(Record { mod_index: written, value }), expires_ms);
         }
         Ok(found)
     }
 
     /// The index that `at` means, and the reading of the namespace that `key` is inside of, if there is one.
-    fn reading(
-        &self,
-        applied: u64,
-        namespaces: &Namespaces,
+    fn reading<'a>(
+        &'a self,
+        snapshot: &'a Snapshot,
         key: &[u8],
         at: At,
-    ) -> Result<(u64, Option<Reading<'_>>), ViewError> {
+    ) -> Result<(u64, Option<Reading<'a>>), ViewError> {
+        let (applied, namespaces) = (snapshot.index(), &snapshot.namespaces);
         let (index, machine) = match at {
             At::Tip => (applied, Some(&self.viewer.machine)),
             At::Served(index) => (index, Some(&self.viewer.machine)),
@@ -166,11 +159,11 @@ impl View {
         if index < oldest {
             return Err(ViewError::Gone { oldest });
         }
-        Ok((index, Some(Reading { view: self, space: space.clone(), index, machine })))
+        Ok((index, Some(Reading { view: self, snapshot, space, index, machine })))
     }
 
     fn stored<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, StoreError> {
-        self.state.look_up(key)?.map(|record| decode(&record.value)).transpose()
+        self.state.get(key)?.record.map(|record| decode(&record.value)).transpose()
     }
 
     fn gone(&self, space: &Namespace) -> ViewError {
@@ -178,9 +171,18 @@ impl View {
         ViewError::Gone { oldest: oldest.unwrap_or_else(|| self.state.applied_index()) }
     }
 
-    fn blob(&self, space: &Namespace, written: u64, key: &[u8], blob: &Blob) -> Result<Bytes, ViewError> {
-        let part =
-            |part| Ok(self.state.look_up(&space.part(written, key, part))?.ok_or_else(|| self.gone(space))?.value);
+    fn blob(
+        &self,
+        snapshot: &Snapshot,
+        space: &Namespace,
+        written: u64,
+        key: &[u8],
+        blob: &Blob,
+    ) -> Result<Bytes, ViewError> {
+        let part = |part| {
+            let record = self.state.get_in(snapshot, &space.part(written, key, part))?;
+            Ok(record.ok_or_else(|| self.gone(space))?.value)
+        };
         match blob {
             Blob::Inline(bytes) => Ok(bytes.clone()),
             _ if blob.parts() == 1 => part(0),
@@ -193,7 +195,7 @@ impl View {
     /// # Errors
     /// [`ViewError`].
     pub fn value(&self, space: &Namespace, key: &[u8], version: &Version) -> Result<Option<Bytes>, ViewError> {
-        version.value.as_ref().map(|blob| self.blob(space, version.written, key, blob)).transpose()
+        version.value.as_ref().map(|blob| self.blob(&self.state.tip(), space, version.written, key, blob)).transpose()
     }
 
     /// The version of a relative key that entry `written` wrote, if it is stored; also an aborted one.
@@ -201,10 +203,11 @@ impl View {
     /// # Errors
     /// Errors of the store.
     pub fn written(&self, space: &Namespace, key: &[u8], written: u64) -> Result<Option<Version>, StoreError> {
-        self.state.at_tip(|_, _| match self.stored::<Version>(&space.key(key))? {
+        let tip = self.state.tip();
+        match version_in(&tip, &space.key(key))? {
             Some(newest) if newest.written == written => Ok(Some(newest)),
-            _ => self.stored(&space.internal(Kind::History, &[written], key)),
-        })
+            _ => version_in(&tip, &space.internal(Kind::History, &[written], key)),
+        }
     }
 
     /// The relative keys of the change at `index`, in order.
@@ -212,7 +215,7 @@ impl View {
     /// # Errors
     /// [`ViewError`].
     pub fn keys_of(&self, space: &Namespace, index: u64, change: &Change) -> Result<Vec<Bytes>, ViewError> {
-        Ok(decode(&self.blob(space, index, b"", &change.keys)?)?)
+        Ok(decode_keys(&self.blob(&self.state.tip(), space, index, b"", &change.keys)?)?)
     }
 
     /// At most `limit` of the stored changes after an index, the oldest first, each with its index. The caller compares
@@ -223,7 +226,7 @@ impl View {
     pub fn changes(&self, space: &Namespace, after: u64, limit: usize) -> Result<Vec<(u64, Change)>, StoreError> {
         let prefix = space.internal(Kind::Change, &[], b"");
         let from = space.internal(Kind::Change, &[after.saturating_add(1)], b"");
-        let found = self.state.at_tip(|_, _| self.state.records_from(&prefix, &from, limit))?;
+        let found = self.state.tip().records_from(&prefix, &from, limit)?;
         found.into_iter().map(|(key, value)| Ok((number(&key[prefix.len()..]), decode(&value)?))).collect()
     }
 
@@ -244,30 +247,38 @@ fn number(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes))
 }
 
+/// The version under a stored key.
+fn version_in(snapshot: &Snapshot, key: &[u8]) -> Result<Option<Version>, StoreError> {
+    let Some(entry) = snapshot.entry(key)? else { return Ok(None) };
+    match entry.value {
+        Value::Inline(bytes) => Version::decode(bytes).map(Some),
+        Value::Long { .. } => Version::decode(&snapshot.value(key, entry)?).map(Some),
+    }
+}
+
 impl Reading<'_> {
-    /// The newest version that is served or committed. Must be called at the same entry as `space` and `newest` were
-    /// read: an abort moves the version before the newest.
-    fn start(&self, key: &[u8], newest: Option<Version>) -> Result<Option<Version>, StoreError> {
-        let Some(newest) = newest else { return Ok(None) };
-        let is_served = self.space.open_with(&newest).is_some_and(|open| open.is_served(self.machine, self.index));
-        match newest.previous {
-            _ if is_served || self.space.is_committed(&newest) => Ok(Some(newest)),
-            0 => Ok(None),
-            previous => self.view.stored(&self.space.internal(Kind::History, &[previous], key)),
+    fn older(&self, key: &[u8], written: u64) -> Result<Option<Version>, StoreError> {
+        if written == 0 {
+            Ok(None)
+        } else {
+            version_in(self.snapshot, &self.space.internal(Kind::History, &[written], key))
         }
     }
 
-    /// Follows the chain from [`Reading::start`] to the version of this reading.
+    /// Follows the chain from a relative key's newest version to the one of this reading.
     fn resolve(&self, key: &[u8], mut version: Option<Version>) -> Result<Option<Version>, ViewError> {
+        if let Some(newest) = &version
+            && !self.space.is_committed(newest)
+            && !self.space.open_with(newest).is_some_and(|open| open.is_served(self.machine, self.index))
+        {
+            version = self.older(key, newest.previous)?;
+        }
         while let Some(newer) = &version
             && !self.has(newer)?
         {
             version = match newer.previous {
                 0 => None,
-                previous => {
-                    let older = self.view.stored(&self.space.internal(Kind::History, &[previous], key))?;
-                    Some(older.ok_or_else(|| self.view.gone(&self.space))?)
-                }
+                previous => Some(self.older(key, previous)?.ok_or_else(|| self.view.gone(self.space))?),
             };
         }
         Ok(version)
@@ -278,10 +289,10 @@ impl Reading<'_> {
         if version.written > self.index || version.publish == 0 || self.index >= self.space.status.last_commit {
             return Ok(version.written <= self.index);
         }
-        match self.view.publish(&self.space, version.publish)? {
+        match self.view.publish(self.space, version.publish)? {
             Some(publish) => Ok(publish.is_served(self.machine, self.index)),
             // It ended before the history begins.
-            None => self.view.check_history(&self.space, self.index).map(|()| true),
+            None => self.view.check_history(self.space, self.index).map(|()| true),
         }
     }
 }

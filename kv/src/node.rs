@@ -178,8 +178,6 @@ pub struct NodeParams {
     pub in_memory: bool,
     /// Bytes of the read cache.
     pub cache_bytes: u64,
-    /// Bytes that the engine may keep in memory.
-    pub engine_cache_bytes: u64,
     /// Heartbeats and elections; a replica has none.
     pub timing: RaftConfig,
 }
@@ -225,7 +223,6 @@ impl Node {
         let local_options = LocalOptions {
             dir: (!params.in_memory).then(|| params.data_dir.join("state")),
             cache_bytes: params.cache_bytes,
-            engine_cache_bytes: params.engine_cache_bytes,
             ..LocalOptions::default()
         };
         let attributes = MachineAttributes::open((!params.in_memory).then(|| params.data_dir.clone()))

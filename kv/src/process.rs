@@ -17,7 +17,7 @@ use cinnabar_runtime::shutdown::Drained;
 use cinnabar_runtime::threads::{blocking, exit};
 use cinnabar_runtime::{
     AcceptorLimits, Admin, AuthoritiesCheck, Env, Hangup, Identity, NodeName, ProcessError, Role, Shutdown, Tls,
-    descriptors, fs, scrape, systemd, telemetry,
+    descriptors, fs, memory, scrape, systemd, telemetry,
 };
 
 use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig, resp_tcp};
@@ -83,6 +83,7 @@ async fn start(
     timing: RaftConfig,
     more_checks: impl FnOnce(&Health),
 ) -> Result<Started, ProcessError> {
+    memory::use_small_pages();
     telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
     descriptors::raise(AcceptorLimits::default().descriptors().saturating_add(conf.sockets.descriptors()));
     let hangup = Hangup::new().map_err(failed)?;
@@ -103,7 +104,6 @@ async fn start(
         data_dir: conf.data_dir.clone(),
         in_memory,
         cache_bytes: conf.cache_bytes,
-        engine_cache_bytes: conf.engine_cache_bytes,
         timing,
     })
     .map_err(failed)?;
@@ -264,7 +264,8 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
         tick.tick().await;
         let Some(core) = node.core() else { continue };
         let local = core.local.clone();
-        match blocking(move || local.state().sync()).await {
+        local.state().end_stale_scans(node.env.clock.unix_ms());
+        match blocking(move || local.make_durable()).await {
             Ok(Ok(_)) => {}
             Ok(Err(error)) => {
                 tracing::error!(%error, "the state's disk failed: exiting");

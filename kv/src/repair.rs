@@ -1,9 +1,9 @@
 //! Repairs the damaged records that reads and the scrub (`repair/scrub.rs`) have found.
 //!
-//! Flow: a failed read reports its key (`state/damage.rs`). Once a second, this task tries the node's own memory, then
-//! one other node after the other. A voter asks the other voters; a replica asks its upstreams, then the voters. The
+//! Flow: a failed read reports its key (`state/damage.rs`). Once a second, this task tries the parity of tables and the
+//! node's own memory, then one other node after the other. A voter asks the other voters; a replica asks its upstreams, then the voters. The
 //! state stores a copy only if it has the stored digest (`state/repair.rs`), so other nodes need not be trusted. A
-//! replica that has lost the digest itself fetches a snapshot.
+//! replica with a table beyond repair fetches a snapshot.
 //! Invariant: a record stays reported until it can be read again, or was overwritten.
 
 mod scrub;
@@ -74,8 +74,7 @@ pub async fn run(node: Arc<Node>) {
 /// process at the state's next sync.
 async fn attempt(node: &Node, core: &Core, state: &Arc<State>) -> String {
     let own = state.clone();
-    let locally = move || own.damage().keys().chunks(REPAIR_RECORDS).try_for_each(|keys| own.repair_locally(keys));
-    let _ = blocking(locally).await;
+    let _ = blocking(move || own.repair_locally()).await;
     let mut problem = "no other node is known".to_owned();
     for (address, channel) in peers(node, core) {
         let client = ReplicationClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
@@ -96,11 +95,9 @@ async fn attempt(node: &Node, core: &Core, state: &Arc<State>) -> String {
             let _ = blocking(move || own.repair(copies)).await;
         }
     }
-    if let Some(replica) = &core.replica {
-        let own = state.clone();
-        if blocking(move || own.has_lost_digest()).await.unwrap_or(false) {
-            replica.request_snapshot();
-        }
+    if state.damage().is_beyond_repair() {
+        core.replica.iter().for_each(|replica| replica.request_snapshot());
+        return "a table has more damage than its parity can repair".to_owned();
     }
     problem
 }

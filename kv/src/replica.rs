@@ -244,7 +244,6 @@ impl Reader {
         let scan = state.open_scan(self.clock.unix_ms())?;
         let mut after = Bytes::new();
         let result = loop {
-            state.scan_passed(scan, &after);
             let now = self.clock.unix_ms();
             match state.scan_page(scan, now, prefix, &after, SCAN_RECORDS, SCAN_BYTES_MAX) {
                 Err(error) => break Err(error),

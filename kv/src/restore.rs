@@ -21,13 +21,13 @@ use tonic::{Code, Response, Status};
 
 use crate::directory::{Assignment, assign};
 use crate::files::replace_file;
-use crate::limits::ENGINE_CACHE_BYTES_DEFAULT;
 use crate::local::{CURRENT_FILE, STATE_PREFIX};
 use crate::log::purged_file;
 use crate::node::{NodeError, lock_directory};
 use crate::raft::{Node, single_membership, vote_file};
 use crate::replica::verify::{Rejection, Verifier};
 use crate::snapshot::{self, Header, SnapshotError};
+use crate::state::Selection;
 use crate::store::{self, StoreError};
 
 /// Reason why a backup was not restored. Remove the directory before another attempt.
@@ -117,13 +117,13 @@ pub fn fill(
     let assignment = Assignment { cluster: cluster.clone(), store_id, node_id: index + 1 };
     let state_dir = data_dir.join("state");
     let name = format!("{STATE_PREFIX}{index:020}");
-    let engine = store::open(&state_dir.join(&name), ENGINE_CACHE_BYTES_DEFAULT)?;
-    let header = snapshot::import_as(backup, &engine, |header| {
+    let engine = store::open(&state_dir.join(&name))?;
+    let (header, records) = snapshot::import(backup, engine, &Selection::default(), |header| {
         header.store = Some((cluster.clone(), store_id));
         let body = single_membership(assignment.node_id, node);
         header.membership = Some((header.point(), body));
     })?;
-    drop(engine);
+    drop(records);
     replace_file(&state_dir, CURRENT_FILE, name.as_bytes())?;
     let log_dir = data_dir.join("log");
     fs::create_dir_all(&log_dir)?;

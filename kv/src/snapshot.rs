@@ -1,10 +1,10 @@
 //! Snapshot files: the whole state at one log index, made while writes continue, and checked record by record when
 //! read.
 //!
-//! File: `magic 8 | format u8 | header length u32 | header (bincode) | sessions | records | 0xff | BLAKE3 of all
-//! before`. A session or record: `space u8 | key length u16 | mod index u64 | value length u32 | key | value`,
-//! little-endian, by key. The header contains the state hash, and the importer computes it again. So a file is as
-//! trustworthy as its signed checkpoint, whatever its source.
+//! File: `magic 8 | format u8 | header length u32 | header (bincode, crc32c u32) | records | 0xff`. A record:
+//! `kind u8 | key length u16 | mod index u64 | value length u32 | key | value`, little-endian, by key; the kind `h` has
+//! the value's hash in its place. The header contains the state hash, and the importer computes it again. So a file is
+//! as trustworthy as its signed checkpoint, whatever its source.
 
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
@@ -12,27 +12,29 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
-use cinnabar_kv_api::{ChainHead, Checkpoint, ClientId, SignedCheckpoint, StateHash, StoreId, codec};
+use cinnabar_kv_api::{ChainHead, Checkpoint, SignedCheckpoint, StateHash, StoreId, codec};
 use cinnabar_runtime::fs::{self, File, sync_dir};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{SNAPSHOT_BUFFER_BYTES, SNAPSHOT_HEADER_BYTES_MAX, STORED_KEY_BYTES_MAX};
+use crate::files::{with_checksum, without_checksum};
+use crate::limits::{INLINE_BYTES_MAX, SNAPSHOT_BUFFER_BYTES, SNAPSHOT_HEADER_BYTES_MAX, STORED_KEY_BYTES_MAX};
 use crate::log::LogPoint;
-use crate::state::scan::ScanError;
-use crate::state::{ImportError, Importer, Point, Record, State, StateWriter};
+use crate::state::hash::{Partitions, SESSION_PREFIX};
+use crate::state::{Entry, ImportError, Importer, Place, Point, Record, RecordWriter, Selection, Snapshot, Value};
 use crate::store::{Engine, StoreError};
 
 const MAGIC: &[u8; 8] = b"CINNASNP";
-const FORMAT: u8 = 2;
-const HEADER_FORMAT: u8 = 1;
+const FORMAT: u8 = 3;
+const HEADER_FORMAT: u8 = 2;
+/// Kinds of records: with the value, or with its hash.
+const WITH_VALUE: u8 = b'k';
+const WITH_HASH: u8 = b'h';
 const END: u8 = 0xff;
 /// Bytes before the key of a record.
 const RECORD_HEAD_BYTES: usize = 15;
-/// Records read from the state at once.
-const PAGE_RECORDS: usize = 512;
-/// Bytes of records read from the state at once.
-const PAGE_BYTES: usize = 1024 * 1024;
+/// Bytes that are written between two checks whether to go on.
+const STEP_BYTES: usize = 1024 * 1024;
 
 /// Reason why a snapshot cannot be made or read.
 #[derive(Debug, thiserror::Error)]
@@ -49,9 +51,6 @@ pub enum SnapshotError {
     /// I/O errors.
     #[error("snapshot file: {0}")]
     Io(#[from] io::Error),
-    /// An error of the scan.
-    #[error(transparent)]
-    Scan(#[from] ScanError),
     /// Errors of the store.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -70,6 +69,10 @@ pub struct Header {
     pub chain_head: ChainHead,
     /// State hash at that index.
     pub state_hash: StateHash,
+    /// The hashes that it is computed from.
+    pub partitions: Partitions,
+    /// The part of the state that the file has. Hashes and counts are those of the whole.
+    pub selection: Selection,
     /// Live records.
     pub records: u64,
     /// Bytes of their keys and values.
@@ -83,13 +86,15 @@ pub struct Header {
 }
 
 impl Header {
-    fn new(point: &Point, sessions: u64, checkpoint: Option<SignedCheckpoint>) -> Self {
+    fn new(point: &Point, sessions: u64, selection: Selection, checkpoint: Option<SignedCheckpoint>) -> Self {
         Self {
             store: point.store.clone(),
             index: point.applied.index,
             term: point.applied.term,
             chain_head: point.applied.head,
             state_hash: point.state_hash,
+            partitions: Partitions::clone(&point.partitions),
+            selection,
             records: point.records,
             record_bytes: point.record_bytes,
             sessions,
@@ -103,6 +108,7 @@ impl Header {
         Point {
             applied: self.point(),
             state_hash: self.state_hash,
+            partitions: self.partitions.clone().into(),
             records: self.records,
             record_bytes: self.record_bytes,
             store: self.store.clone(),
@@ -128,53 +134,33 @@ pub fn expected_bytes(point: &Point) -> u64 {
     SNAPSHOT_HEADER_BYTES_MAX as u64 + point.record_bytes + point.records * RECORD_HEAD_BYTES as u64
 }
 
-/// Writes bytes and hashes them.
-struct Hashed<W> {
-    inner: W,
-    hasher: blake3::Hasher,
+fn write_record(out: &mut impl Write, key: &[u8], entry: Entry<'_>, kind: u8, body: &[u8]) -> io::Result<()> {
+    let mut head = [0; RECORD_HEAD_BYTES];
+    head[0] = kind;
+    head[1..3].copy_from_slice(&u16::try_from(key.len()).expect("keys are bounded").to_le_bytes());
+    head[3..11].copy_from_slice(&entry.mod_index.to_le_bytes());
+    head[11..].copy_from_slice(&u32::try_from(entry.length()).expect("values are bounded").to_le_bytes());
+    [&head[..], key, body].iter().try_for_each(|part| out.write_all(part))
 }
 
-impl<W: Write> Hashed<W> {
-    fn put(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.hasher.update(bytes);
-        self.inner.write_all(bytes)
-    }
-
-    fn record(&mut self, space: u8, key: &[u8], record: &Record) -> io::Result<()> {
-        let mut head = [0; RECORD_HEAD_BYTES];
-        head[0] = space;
-        head[1..3].copy_from_slice(&u16::try_from(key.len()).expect("keys are bounded").to_le_bytes());
-        head[3..11].copy_from_slice(&record.mod_index.to_le_bytes());
-        head[11..].copy_from_slice(&u32::try_from(record.value.len()).expect("values are bounded").to_le_bytes());
-        self.put(&head)?;
-        self.put(key)?;
-        self.put(&record.value)
-    }
-}
-
-/// A dump that was opened at a point, before its file is written; closes its scan when dropped.
+/// A state whose file is not written yet.
 pub struct Dump {
-    state: Arc<State>,
-    scan: u64,
+    snapshot: Arc<Snapshot>,
+    selection: Selection,
     /// The point whose state the file will have.
     pub point: Arc<Point>,
-    sessions: Vec<(ClientId, Record)>,
-}
-
-impl Drop for Dump {
-    fn drop(&mut self) {
-        self.state.close_scan(self.scan);
-    }
 }
 
 impl Dump {
-    /// Opens a dump at the writer's tip.
-    ///
-    /// # Errors
-    /// If too many scans are open.
-    pub fn open(writer: &StateWriter) -> Result<Self, SnapshotError> {
-        let (scan, point, sessions) = writer.open_dump()?;
-        Ok(Self { state: writer.state().clone(), scan, point, sessions })
+    /// A dump of a whole state.
+    pub fn new(snapshot: Arc<Snapshot>) -> Self {
+        Self { point: snapshot.point.clone(), snapshot, selection: Selection::default() }
+    }
+
+    /// Leaves out what a node with this selection does not store.
+    #[must_use]
+    pub fn select(self, selection: Selection) -> Self {
+        Self { selection, ..self }
     }
 
     /// Writes the file: first next to `path`, then moves it there, synced. Blocks; memory stays bounded.
@@ -195,7 +181,7 @@ impl Dump {
         checkpoint: Option<SignedCheckpoint>,
         may_go_on: impl Fn() -> io::Result<()>,
     ) -> Result<Header, SnapshotError> {
-        let header = Header::new(&self.point, self.sessions.len() as u64, checkpoint);
+        let header = Header::new(&self.point, self.snapshot.sessions(), self.selection.clone(), checkpoint);
         let fresh = path.with_extension("making");
         let result = self.write_to(&fresh, &header, may_go_on);
         if let Err(error) = result {
@@ -209,71 +195,51 @@ impl Dump {
         Ok(header)
     }
 
-    fn each_record(
-        &self,
-        mut each: impl FnMut(&Bytes, &Record) -> Result<(), SnapshotError>,
-    ) -> Result<(), SnapshotError> {
-        let mut after = Bytes::new();
-        loop {
-            let page = self.state.scan_page(self.scan, 0, b"", &after, PAGE_RECORDS, PAGE_BYTES)?;
-            for (key, record) in &page.records {
-                each(key, record)?;
-            }
-            if let Some((last, _)) = page.records.last() {
-                after = last.clone();
-                self.state.scan_passed(self.scan, &after);
-            }
-            if page.done {
-                return Ok(());
-            }
-        }
-    }
-
     fn write_to(
         &self,
         path: &Path,
         header: &Header,
         may_go_on: impl Fn() -> io::Result<()>,
     ) -> Result<(), SnapshotError> {
-        let file = BufWriter::with_capacity(SNAPSHOT_BUFFER_BYTES, File::create(path)?);
-        let mut out = Hashed { inner: file, hasher: blake3::Hasher::new() };
-        let encoded = codec::encode(HEADER_FORMAT, header);
-        out.put(MAGIC)?;
-        out.put(&[FORMAT])?;
-        out.put(&u32::try_from(encoded.len()).expect("bounded by its fields").to_le_bytes())?;
-        out.put(&encoded)?;
-        for (client, record) in &self.sessions {
-            out.record(b's', &client.0, record)?;
-        }
+        let mut out = BufWriter::with_capacity(SNAPSHOT_BUFFER_BYTES, File::create(path)?);
+        let encoded = with_checksum(&codec::encode(HEADER_FORMAT, header));
+        let length = u32::try_from(encoded.len()).expect("bounded by its fields").to_le_bytes();
+        out.write_all(&[&MAGIC[..], &[FORMAT], &length, &encoded].concat())?;
         let mut unasked = 0;
-        self.each_record(|key, record| {
-            unasked += record.value.len();
-            if unasked >= PAGE_BYTES {
+        self.snapshot.each(b"", b"", |key, entry| {
+            unasked += key.len() + entry.length();
+            if unasked >= STEP_BYTES {
                 unasked = 0;
                 may_go_on()?;
             }
-            Ok(out.record(b'k', key, record)?)
+            match entry.value {
+                _ if !self.selection.stores(key) => {}
+                Value::Inline(value) => write_record(&mut out, key, entry, WITH_VALUE, value)?,
+                Value::Long { hash, .. } if self.selection.leaves_out_value(key) => {
+                    write_record(&mut out, key, entry, WITH_HASH, hash)?;
+                }
+                Value::Long { .. } => {
+                    write_record(&mut out, key, entry, WITH_VALUE, &self.snapshot.value(key, entry)?)?
+                }
+            }
+            Ok::<_, SnapshotError>(true)
         })?;
-        out.put(&[END])?;
-        let hash = *out.hasher.finalize().as_bytes();
-        out.inner.write_all(&hash)?;
-        out.inner.flush()?;
-        out.inner.get_ref().sync_all()?;
-        Ok(())
+        out.write_all(&[END])?;
+        out.flush()?;
+        Ok(out.get_ref().sync_all()?)
     }
 }
 
-/// Reads bytes and hashes them.
+/// A file that is being read.
 struct Source {
     path: PathBuf,
     inner: BufReader<File>,
-    hasher: blake3::Hasher,
 }
 
 impl Source {
     fn open(path: &Path) -> Result<Self, SnapshotError> {
         let inner = BufReader::with_capacity(SNAPSHOT_BUFFER_BYTES, File::open(path)?);
-        Ok(Self { path: path.to_owned(), inner, hasher: blake3::Hasher::new() })
+        Ok(Self { path: path.to_owned(), inner })
     }
 
     fn damaged(&self, problem: impl Into<String>) -> SnapshotError {
@@ -282,10 +248,7 @@ impl Source {
 
     fn take(&mut self, bytes: &mut [u8]) -> Result<(), SnapshotError> {
         match self.inner.read_exact(bytes) {
-            Ok(()) => {
-                self.hasher.update(bytes);
-                Ok(())
-            }
+            Ok(()) => Ok(()),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Err(self.damaged("cut short")),
             Err(error) => Err(error.into()),
         }
@@ -315,33 +278,53 @@ impl Source {
         }
         let mut bytes = vec![0; length];
         self.take(&mut bytes)?;
-        codec::decode::<Header, SNAPSHOT_HEADER_BYTES_MAX>("snapshot header", HEADER_FORMAT, &bytes)
+        let bytes = without_checksum(&bytes).ok_or_else(|| self.damaged("checksum mismatch in its header"))?;
+        codec::decode::<Header, SNAPSHOT_HEADER_BYTES_MAX>("snapshot header", HEADER_FORMAT, bytes)
             .map_err(|error| self.damaged(error.to_string()))
     }
 
-    /// The next record, or none at the end, where the file's hash must match and no bytes may be left.
-    fn record(&mut self) -> Result<Option<(u8, Bytes, Record)>, SnapshotError> {
-        let mut space = [0];
-        self.take(&mut space)?;
-        if space[0] == END {
-            let expected = *self.hasher.finalize().as_bytes();
-            let mut found = Vec::new();
-            self.inner.by_ref().take(33).read_to_end(&mut found)?;
-            return if found == expected { Ok(None) } else { Err(self.damaged("hash mismatch")) };
+    fn failed(&self, error: ImportError) -> SnapshotError {
+        match error {
+            ImportError::Malformed(problem) => self.damaged(problem),
+            ImportError::Store(error) => error.into(),
         }
-        let mut head = [0; 14];
+    }
+
+    /// Passes the next record to `each`, through `buffer`; returns false at the end, after which no bytes may be left.
+    fn record(
+        &mut self,
+        buffer: &mut Vec<u8>,
+        each: impl FnOnce(&[u8], Entry<'_>) -> Result<(), ImportError>,
+    ) -> Result<bool, SnapshotError> {
+        let (mut kind, mut head) = ([0], [0; RECORD_HEAD_BYTES - 1]);
+        self.take(&mut kind)?;
+        if kind == [END] {
+            return if self.inner.read(&mut kind)? == 0 { Ok(false) } else { Err(self.damaged("bytes after its end")) };
+        }
         self.take(&mut head)?;
         let key_length = usize::from(u16::from_le_bytes([head[0], head[1]]));
         let mod_index = u64::from_le_bytes(head[2..10].try_into().expect("eight bytes"));
-        let length = u32::from_le_bytes(head[10..].try_into().expect("four bytes")) as usize;
-        if !(1..=STORED_KEY_BYTES_MAX).contains(&key_length) || key_length + length > RECORD_BYTES_MAX {
+        let length = u32::from_le_bytes(head[10..].try_into().expect("four bytes"));
+        if !(1..=STORED_KEY_BYTES_MAX).contains(&key_length) || key_length + length as usize > RECORD_BYTES_MAX {
             return Err(self.damaged(format!("a record of {key_length} and {length} bytes")));
         }
-        let mut bytes = vec![0; key_length + length];
-        self.take(&mut bytes)?;
-        let mut key = Bytes::from(bytes);
-        let value = key.split_off(key_length);
-        Ok(Some((space[0], key, Record { mod_index, value })))
+        let is_long = length as usize > INLINE_BYTES_MAX;
+        let body_length = match kind {
+            [WITH_VALUE] => length as usize,
+            [WITH_HASH] if is_long => blake3::OUT_LEN,
+            [kind] => return Err(self.damaged(format!("a record of kind {kind} with {length} bytes"))),
+        };
+        buffer.resize(key_length + body_length, 0);
+        self.take(buffer)?;
+        let (key, body) = buffer.split_at(key_length);
+        let added = if !is_long {
+            each(key, Entry { mod_index, value: Value::Inline(body) })
+        } else if let Ok(hash) = body.try_into() {
+            each(key, Entry { mod_index, value: Value::Long { length, hash, place: Place::Absent } })
+        } else {
+            each(key, Entry::of(&Record { mod_index, value: Bytes::copy_from_slice(body) }, &mut [0; 32]))
+        };
+        added.map(|()| true).map_err(|error| self.failed(error))
     }
 }
 
@@ -358,53 +341,54 @@ pub fn read_header(path: &Path) -> Result<Header, SnapshotError> {
 ///
 /// # Errors
 /// [`SnapshotError::Damaged`] with a description of what does not match.
-pub fn verify(path: &Path, each: impl FnMut(&Bytes, &Record) -> io::Result<()>) -> Result<Header, SnapshotError> {
-    read(path, Importer::default(), each).map(|(header, _)| header)
+pub fn verify(path: &Path, mut each: impl FnMut(&Bytes, &Record) -> io::Result<()>) -> Result<Header, SnapshotError> {
+    let each = |key: &[u8], entry: Entry<'_>| {
+        let value = match entry.value {
+            _ if key.starts_with(SESSION_PREFIX) => return Ok(()),
+            Value::Inline(value) => Bytes::copy_from_slice(value),
+            Value::Long { place: Place::Memory(value), .. } => value.clone(),
+            Value::Long { .. } => return Ok(()),
+        };
+        each(&Bytes::copy_from_slice(key), &Record { mod_index: entry.mod_index, value })
+    };
+    read(path, None, each).map(|(header, _)| header)
 }
 
-/// Fills an empty engine from a file; returns the header if everything matches and is on disk.
+/// Builds a state with a selection in an empty engine, from a file that has this selection or everything. Returns the
+/// header and the state's records if everything matches and is on disk. `rename` may change the header after the file
+/// was checked: a restore gives the store another id and other members.
 ///
 /// # Errors
 /// [`SnapshotError::Damaged`] with a description of what does not match; the engine is then useless.
-pub fn import(path: &Path, engine: &Arc<dyn Engine>) -> Result<Header, SnapshotError> {
-    import_as(path, engine, |_| {})
-}
-
-/// As [`import`], with a header that `rename` may change after the file was checked: a restore gives the store another
-/// id and other members.
-///
-/// # Errors
-/// As [`import`].
-pub fn import_as(
+pub fn import(
     path: &Path,
-    engine: &Arc<dyn Engine>,
+    engine: Arc<dyn Engine>,
+    selection: &Selection,
     rename: impl FnOnce(&mut Header),
-) -> Result<Header, SnapshotError> {
-    let (mut header, importer) = read(path, Importer::into(engine.clone())?, |_, _| Ok(()))?;
+) -> Result<(Header, RecordWriter), SnapshotError> {
+    let (mut header, importer) = read(path, Some(RecordWriter::open(engine, selection)?), |_, _| Ok(()))?;
     rename(&mut header);
-    importer.finish(header.state())?;
-    Ok(header)
+    let writer = importer.finish(header.state())?.expect("it got a writer");
+    Ok((header, writer))
 }
 
 fn read(
     path: &Path,
-    mut importer: Importer,
-    mut each: impl FnMut(&Bytes, &Record) -> io::Result<()>,
+    writer: Option<RecordWriter>,
+    mut each: impl FnMut(&[u8], Entry<'_>) -> io::Result<()>,
 ) -> Result<(Header, Importer), SnapshotError> {
     let mut source = Source::open(path)?;
     let header = source.header()?;
-    while let Some((space, key, record)) = source.record()? {
-        if record.mod_index > header.index {
-            return Err(source.damaged("a record from after its index"));
-        }
-        if space == b'k' {
-            each(&key, &record)?;
-        }
-        importer.add(space, key, record).map_err(|error| match error {
-            ImportError::Malformed(problem) => source.damaged(problem),
-            ImportError::Store(error) => error.into(),
-        })?;
+    let mut importer = Importer::new(header.state(), writer).map_err(|error| source.failed(error))?;
+    if !header.selection.is_whole() && header.selection != *importer.selection() {
+        return Err(source.damaged("it was made for a node that keeps only some namespaces, and lacks records"));
     }
-    importer.check(&header.state(), header.sessions).map_err(|problem| source.damaged(problem))?;
+    let mut buffer = Vec::new();
+    let mut add = |key: &[u8], entry: Entry<'_>| {
+        importer.add(key, entry)?;
+        each(key, entry).map_err(|error| ImportError::Store(error.into()))
+    };
+    while source.record(&mut buffer, &mut add)? {}
+    importer.check(header.sessions).map_err(|problem| source.damaged(problem))?;
     Ok((header, importer))
 }

@@ -295,7 +295,7 @@ impl SnapshotFiles {
         let Source { local, log, disk, clock, witness, is_revoked } = &self.source;
         // Held from the start, because making the file may take long.
         let hold = |point: &Point| (witness(point), log.hold(point.applied.index, clock.clone()));
-        let (dump, (checkpoint, _held)) = local.open_dump(hold)?;
+        let (dump, (checkpoint, _held)) = local.open_dump(hold);
         let checkpoint = checkpoint.filter(|signed| !is_revoked(&signed.certificate));
         let checkpoint = checkpoint.ok_or_else(|| io::Error::other("this node has no checkpoint of its state yet"))?;
         let certificate = checkpoint.certificate.clone();

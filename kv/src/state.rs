@@ -1,13 +1,12 @@
 //! The applied state of one node: live records, sessions, and the log point that they belong to.
 //!
-//! Flow of a committed range of entries: [`StateWriter::stage`] computes its changes and the state hash after it; a
-//! replica compares that hash with the signed one; [`StateWriter::commit`] makes the range readable at once, from
-//! memory; the flusher (`state/flusher.rs`) moves it into the engine, in one atomic batch with its point, and long
-//! values into value files (`state/values.rs`). Readers search the cache, then the pending records, then the engine, so
-//! that they seldom wait for a commit.
+//! Flow of a committed range of entries: [`StateWriter::stage`] computes its changes as a sorted table in memory
+//! (`state/sstable.rs`), and the state hash after it; a replica compares that hash with the signed one;
+//! [`StateWriter::commit`] makes a new [`Snapshot`] readable; the flusher (`state/flusher.rs`) writes tables and long
+//! values (`state/values.rs`) to files, merges them (`state/runs.rs`), and lists them in the engine.
 //!
-//! Invariant: readers see exactly the state after some applied entry. The engine holds an earlier or the same such
-//! state, and its sum, number of records and point match.
+//! Invariant: a reader sees exactly the state after some applied entry, and waits for no writer. The engine describes
+//! an earlier or the same such state.
 
 mod apply;
 mod damage;
@@ -19,44 +18,42 @@ pub mod namespace;
 mod record;
 mod record_writer;
 mod repair;
+mod runs;
 pub mod scan;
 mod selection;
 mod sessions;
+mod snapshot;
+mod sstable;
+mod sstable_file;
+mod stored;
 mod values;
+mod varint;
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
-use arc_swap::ArcSwap;
+use arc_swap::Guard;
 use bytes::Bytes;
-use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
-use cinnabar_kv_api::{StateHash, StoreId};
-use cinnabar_runtime::id::ClusterId;
-use parking_lot::{Mutex, RwLock};
-use quick_cache::sync::{Cache, DefaultLifecycle, GuardResult};
-use quick_cache::{DefaultHashBuilder, OptionsBuilder};
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
 use serde::{Deserialize, Serialize};
 
 pub use apply::{Rejection, StateWriter};
 pub use damage::Damage;
 use flusher::Flusher;
-use hash::Space;
 pub use import::{ImportError, Importer};
-pub use meta::Meta;
+pub use meta::Point;
 use namespace::Namespaces;
-pub use record::Record;
-use record::{Head, Records};
-use record_writer::RecordWriter;
+pub use record::{Entry, Place, Record, Value, ValueHash};
+pub use record_writer::RecordWriter;
 pub use selection::Selection;
 pub use sessions::session_of;
+pub use snapshot::Snapshot;
 pub use values::Item;
 
-use crate::limits::{CACHED_UNREAD_BYTES_MAX, PENDING_BYTES_MAX};
-use crate::log::LogPoint;
 use crate::store::{Engine, StoreError};
 
 /// Result of applying an entry.
@@ -90,30 +87,6 @@ pub enum Outcome {
     },
 }
 
-/// The log point that readers see, with all that belongs to it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Point {
-    /// Log point of the last applied entry.
-    pub applied: LogPoint,
-    /// State hash at that point.
-    pub state_hash: StateHash,
-    /// Live records.
-    pub records: u64,
-    /// Bytes of their keys and values.
-    pub record_bytes: u64,
-    /// The cluster and the store, once known.
-    pub store: Option<(ClusterId, StoreId)>,
-    /// Index of the last membership and its encoded body.
-    pub membership: Option<(LogPoint, Bytes)>,
-}
-
-impl Point {
-    /// The store, once known.
-    pub fn store_id(&self) -> Option<StoreId> {
-        self.store.as_ref().map(|(_, id)| *id)
-    }
-}
-
 /// One change of one key, as watches report it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
@@ -132,56 +105,26 @@ pub struct Changes {
     pub changes: Vec<Change>,
 }
 
-/// A pending record: applied, not yet in the engine.
-#[derive(Debug, Clone)]
-struct Waiting {
-    slot: Option<Record>,
-    digest: hash::Digest,
-    /// The applied index after which it may be removed from memory.
-    index: u64,
-}
-
-#[derive(Debug, Default)]
-struct Pending {
-    records: BTreeMap<Bytes, Waiting>,
-    bytes: usize,
-}
-
-/// Weighs a cached record by its bytes and the cache's overhead.
+/// Weighs a cached value by its bytes and the cache's overhead.
 #[derive(Debug, Clone, Copy)]
 struct Weigher;
 
 /// Approximate overhead of the cache for an entry, in bytes.
 const CACHE_ENTRY_BYTES: u64 = 152;
 /// Mean size of an entry, in bytes, from which the cache's number of entries is computed.
-const CACHE_ENTRY_BYTES_MEAN: u64 = 400;
-/// Bytes of a shard of the cache; a smaller cache has one shard.
-const CACHE_SHARD_BYTES: u64 = 16 * 1024 * 1024;
-/// Shards of the cache.
-const CACHE_SHARDS_MAX: u64 = 64;
-/// Smallest cache, in bytes. If a shard refused a record, that record would not overwrite the older one that a reader
-/// is about to insert, and the older one would stay. So every record must fit, twice because of what the cache keeps
-/// apart.
-const CACHE_BYTES_MIN: u64 = 4 * (RECORD_BYTES_MAX as u64 + CACHE_ENTRY_BYTES);
+const CACHE_ENTRY_BYTES_MEAN: u64 = 4096;
 
-const _: () = assert!(CACHE_BYTES_MIN <= CACHE_SHARD_BYTES);
-
-/// A record and its digest, which is needed when the record is replaced.
-#[derive(Debug, Clone)]
-struct Cached {
-    record: Record,
-    digest: hash::Digest,
-}
-
-type Slot = Option<Cached>;
-
-impl quick_cache::Weighter<Key, Slot> for Weigher {
-    fn weight(&self, key: &Key, slot: &Slot) -> u64 {
-        (key.len() + slot.as_ref().map_or(0, |cached| cached.record.value.len())) as u64 + CACHE_ENTRY_BYTES
+impl quick_cache::Weighter<ValueHash, Bytes> for Weigher {
+    fn weight(&self, _: &ValueHash, value: &Bytes) -> u64 {
+        value.len() as u64 + CACHE_ENTRY_BYTES
     }
 }
 
-type Key = Vec<u8>;
+/// Has some of the values that a state in cache mode leaves out.
+pub trait ValueSource: Send + Sync + std::fmt::Debug {
+    /// The value with this hash, if it is on this machine. The caller verifies it.
+    fn get(&self, hash: &ValueHash) -> Option<Bytes>;
+}
 
 /// Result of reading a key.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -195,169 +138,138 @@ pub struct Read {
 /// The readable state. Shared by readers, the writer and the flusher.
 #[derive(Debug)]
 pub struct State {
-    records: Records,
-    cache: Cache<Key, Slot, Weigher>,
-    pending: Arc<RwLock<Pending>>,
-    scans: Mutex<scan::Scans>,
-    point: RwLock<Arc<Point>>,
-    namespaces: ArcSwap<Namespaces>,
-    applied: AtomicU64,
-    /// Index of the range that is being made readable, then of the last one that was: equal to `applied` when all of it
-    /// is readable.
-    publishing: AtomicU64,
-    /// Locked while a range is made readable.
-    commits: Mutex<()>,
     flusher: Flusher,
-    reads: AtomicU64,
-}
-
-impl std::fmt::Debug for dyn Engine {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Engine({:?})", self.dir())
-    }
+    engine: Arc<dyn Engine>,
+    selection: Selection,
+    damage: Arc<Damage>,
+    /// Long values that were read, by their hash; so nothing in it is ever outdated.
+    cache: Cache<ValueHash, Bytes, Weigher>,
+    cache_misses: AtomicU64,
+    source: OnceLock<Arc<dyn ValueSource>>,
+    scans: Mutex<scan::Scans>,
 }
 
 impl State {
-    /// Opens the state in an engine: reads its point and sessions. Records are checked as they are read. The
-    /// read cache has `cache_bytes`, but always room for a few of the largest records.
+    /// Opens the state that an engine describes, or an empty one with everything selected. Reads the indexes of its
+    /// tables, its sessions and namespaces; records are checked as they are read. The cache of long values has
+    /// `cache_bytes`.
     ///
     /// # Errors
-    /// Errors of the engine, or [`StoreError::Damaged`] if the point does not follow its format.
+    /// Those of [`RecordWriter::open`] and [`State::start`].
     pub fn open(engine: Arc<dyn Engine>, cache_bytes: u64) -> Result<(Arc<Self>, StateWriter), StoreError> {
-        let stored = RecordWriter::open(engine)?;
-        let records = stored.records().clone();
-        let tip = apply::Tip::load(&records, stored.meta().clone())?;
-        let point = Arc::new(tip.point());
-        let pending = Arc::<RwLock<Pending>>::default();
-        let flusher = Flusher::start(point.applied.index, stored, pending.clone())?;
+        Self::start(RecordWriter::open(engine, &Selection::default())?, cache_bytes)
+    }
+
+    /// As [`State::open`], with records that are open.
+    ///
+    /// # Errors
+    /// I/O errors; [`StoreError::Damaged`] if sessions or namespaces cannot be read.
+    pub fn start(mut stored: RecordWriter, cache_bytes: u64) -> Result<(Arc<Self>, StateWriter), StoreError> {
+        let load = |stored: &RecordWriter| apply::Tip::load(&stored.tables(), stored.meta().clone());
+        let mut tip = load(&stored).or_else(|_| stored.repair_tables().and_then(|()| load(&stored)))?;
+        let snapshot = Snapshot {
+            point: tip.meta.point().into(),
+            meta: tip.meta.clone().into(),
+            namespaces: tip.namespaces.clone(),
+            memory: Vec::new(),
+            tables: stored.tables(),
+        };
+        let entries = usize::try_from(cache_bytes / CACHE_ENTRY_BYTES_MEAN).unwrap_or(usize::MAX);
         let state = Arc::new(Self {
-            cache: new_cache(cache_bytes),
-            pending,
+            engine: stored.engine.clone(),
+            selection: stored.selection.clone(),
+            damage: stored.damage.clone(),
+            cache: Cache::with_weighter(entries, cache_bytes, Weigher),
+            cache_misses: AtomicU64::new(0),
+            source: OnceLock::new(),
             scans: Mutex::default(),
-            applied: AtomicU64::new(point.applied.index),
-            publishing: AtomicU64::new(point.applied.index),
-            commits: Mutex::default(),
-            flusher,
-            point: RwLock::new(point),
-            namespaces: ArcSwap::new(tip.namespaces.clone()),
-            reads: AtomicU64::new(0),
-            records,
+            flusher: Flusher::start(snapshot, stored)?,
         });
         let writer = StateWriter::new(state.clone(), tip);
         Ok((state, writer))
     }
 
+    /// The state after the last applied entry. It keeps its memory and its files for as long as it exists.
+    pub fn snapshot(&self) -> Arc<Snapshot> {
+        self.flusher.current().load_full()
+    }
+
+    /// As [`State::snapshot`], but cheaper; for a read that does not wait.
+    pub(crate) fn tip(&self) -> Guard<Arc<Snapshot>> {
+        self.flusher.current().load()
+    }
+
     /// Index of the last applied entry.
     pub fn applied_index(&self) -> u64 {
-        self.applied.load(Ordering::Acquire)
+        self.tip().index()
     }
 
     /// The point that readers see.
     pub fn point(&self) -> Arc<Point> {
-        self.point.read().clone()
+        self.tip().point.clone()
+    }
+
+    /// The namespaces after the applied entry.
+    pub fn namespaces(&self) -> Arc<Namespaces> {
+        self.tip().namespaces.clone()
     }
 
     /// The engine underneath.
     pub fn engine(&self) -> &Arc<dyn Engine> {
-        &self.records.engine
+        &self.engine
     }
 
-    /// Reads since the start that were not in the cache.
+    /// The part of the store that this state was built with.
+    pub fn selection(&self) -> &Selection {
+        &self.selection
+    }
+
+    /// Sets the source of the values that the selection leaves out. Only the first call has an effect.
+    pub fn set_value_source(&self, source: Arc<dyn ValueSource>) {
+        self.source.get_or_init(|| source);
+    }
+
+    /// Reads of long values since the start that were not in the cache.
     pub fn cache_misses(&self) -> u64 {
-        self.reads.load(Ordering::Relaxed)
+        self.cache_misses.load(Ordering::Relaxed)
     }
 
-    /// Reads a key, mostly from memory. A cache miss reads the engine, which may wait for a batch that it commits.
+    /// Reads a stored key. It may wait for the disk.
     ///
     /// # Errors
-    /// Errors of the engine, or [`StoreError::Damaged`]: damaged bytes are never served.
+    /// I/O errors; [`StoreError::Damaged`]: damaged bytes are never served; [`StoreError::Absent`].
     pub fn get(&self, key: &[u8]) -> Result<Read, StoreError> {
-        // Read the index first: what is read after it is at least as new.
-        let applied_index = self.applied_index();
-        let record = self.look_up(key)?;
-        // A record that is not newer than that index was the result at that index. A newer record, or none, is the
-        // result at that index only if no commit was running; during one, the result may come from it, while the index
-        // is from before it.
-        let old = record.as_ref().is_some_and(|record| record.mod_index <= applied_index);
-        if old || self.publishing.load(Ordering::Acquire) == applied_index {
-            return Ok(Read { record, applied_index });
-        }
-        let _no_commit = self.commits.lock();
-        let applied_index = self.applied_index();
-        Ok(Read { record: self.look_up(key)?, applied_index })
+        let tip = self.tip();
+        Ok(Read { record: self.get_in(&tip, key)?, applied_index: tip.index() })
     }
 
-    /// The namespaces after the applied entry, or a later one.
-    pub fn namespaces(&self) -> Arc<Namespaces> {
-        self.namespaces.load_full()
-    }
-
-    /// Calls `read` so that all its reads see the state after one entry, whose index and namespaces it gets. If a
-    /// commit comes between them, it is called again, and commits wait. Calls must not be nested.
-    pub(crate) fn at_tip<T>(&self, read: impl Fn(u64, &Namespaces) -> T) -> T {
-        let applied_index = self.applied_index();
-        let found = read(applied_index, &self.namespaces.load());
-        if self.publishing.load(Ordering::Acquire) == applied_index {
-            return found;
-        }
-        let _no_commit = self.commits.lock();
-        read(self.applied_index(), &self.namespaces.load())
-    }
-
-    /// Reads a stored record, as it is at some moment of the call.
-    pub(crate) fn look_up(&self, key: &[u8]) -> Result<Option<Record>, StoreError> {
-        let slot = match self.cache.get(key) {
-            Some(slot) => slot,
-            None => self.fill(key)?,
+    /// As [`State::get`], in a snapshot of this state.
+    pub(crate) fn get_in(&self, snapshot: &Snapshot, key: &[u8]) -> Result<Option<Record>, StoreError> {
+        let Some(entry) = snapshot.entry(key)? else { return Ok(None) };
+        let value = match entry.value {
+            Value::Long { hash, place: Place::File(_) | Place::Absent, .. } => match self.cache.get(hash) {
+                Some(value) => value,
+                None => {
+                    self.cache_misses.fetch_add(1, Ordering::Relaxed);
+                    let value = self.value(snapshot, key, entry)?;
+                    self.cache.insert(*hash, value.clone());
+                    value
+                }
+            },
+            _ => self.value(snapshot, key, entry)?,
         };
-        Ok(slot.map(|cached| cached.record))
+        Ok(Some(Record { mod_index: entry.mod_index, value }))
     }
 
-    fn fill(&self, key: &[u8]) -> Result<Slot, StoreError> {
-        self.reads.fetch_add(1, Ordering::Relaxed);
-        match self.cache.get_value_or_guard(key, None) {
-            GuardResult::Value(slot) => Ok(slot),
-            GuardResult::Guard(guard) => {
-                let slot = self.load(key)?;
-                // Refused if the writer has inserted a newer record in the meantime; the result was right when it was
-                // read.
-                let _ = guard.insert(slot.clone());
-                Ok(slot)
-            }
-            GuardResult::Timeout => self.load(key),
+    /// Reads the value of a snapshot's entry, without the cache.
+    pub(crate) fn value(&self, snapshot: &Snapshot, key: &[u8], entry: Entry<'_>) -> Result<Bytes, StoreError> {
+        if let Value::Long { hash, place: Place::Absent, .. } = entry.value
+            && let Some(value) = self.source.get().and_then(|source| source.get(hash))
+            && entry.has_long_value(&value)
+        {
+            return Ok(value);
         }
-    }
-
-    /// Updates the cache after a write. A long value enters it only when it is read: most nodes never read most
-    /// records, and a rotation would push out those that they do.
-    fn refresh(&self, key: Key, slot: Slot) {
-        if slot.as_ref().is_none_or(|cached| cached.record.value.len() <= CACHED_UNREAD_BYTES_MAX) {
-            self.cache.insert(key, slot);
-        } else if let Err((key, slot)) = self.cache.replace(key, slot, true) {
-            // Only an insert makes the cache refuse the older record that a reader is about to insert.
-            self.cache.insert(key.clone(), slot);
-            self.cache.remove(&key);
-        }
-    }
-
-    fn load(&self, key: &[u8]) -> Result<Slot, StoreError> {
-        if let Some(waiting) = self.pending.read().records.get(key) {
-            return Ok(waiting.slot.clone().map(|record| Cached { record, digest: waiting.digest }));
-        }
-        let read = self.records.read(Space::Record, key)?;
-        Ok(read.map(|(head, record)| Cached { record, digest: head.digest }))
-    }
-
-    /// The parts of a record that the state hash and conditions need. Checked like every read: undetected damage would
-    /// lead to a wrong answer, or to a wrong hash that a voter signs.
-    fn head(&self, key: &[u8]) -> Result<Option<Head>, StoreError> {
-        if let Some(waiting) = self.pending.read().records.get(key) {
-            return Ok(waiting.slot.as_ref().map(|record| Head::of(record, waiting.digest)));
-        }
-        match self.cache.peek(key) {
-            Some(slot) => Ok(slot.map(|cached| Head::of(&cached.record, cached.digest))),
-            None => self.records.head(Space::Record, key),
-        }
+        snapshot.tables.value(key, entry)
     }
 
     /// Highest applied index whose state is certainly on disk.
@@ -365,21 +277,18 @@ impl State {
         self.flusher.durable()
     }
 
-    /// Waits until everything applied so far is in the engine and on disk; returns the index that is.
+    /// Waits until everything applied so far is on disk; returns the index that is. A node calls this every second:
+    /// otherwise only large amounts of changes are written.
     ///
     /// # Errors
     /// The flusher's error; the process must then end.
     pub fn make_durable(&self) -> Result<u64, StoreError> {
-        self.flusher.drain(self.applied_index());
-        self.flusher.make_durable(&self.records)
+        self.flusher.make_durable()
     }
 
-    /// Writes the engine's present contents to the disk, without waiting for what was applied since.
-    ///
-    /// # Errors
-    /// As [`State::make_durable`].
-    pub fn sync(&self) -> Result<u64, StoreError> {
-        self.flusher.make_durable(&self.records)
+    /// Stops all writing to this state's directory, so that it can be removed. The state stays readable.
+    pub fn retire(&self) {
+        self.flusher.stop();
     }
 
     /// Has the flusher failed? Then nothing applied since is on disk, and nothing will be.
@@ -387,24 +296,13 @@ impl State {
         self.flusher.failed()
     }
 
-    /// Bytes applied and not yet in the engine.
+    /// Bytes that are applied and not yet on disk.
     pub fn pending_bytes(&self) -> usize {
-        self.pending.read().bytes
+        self.tip().memory_bytes()
     }
 
-    fn has_room(&self) -> bool {
-        self.pending_bytes() < PENDING_BYTES_MAX
+    /// Number of sorted runs on disk; a read of a missing key searches each.
+    pub fn runs(&self) -> usize {
+        runs::sources(&self.tip().tables.layers, b"").count()
     }
-}
-
-fn new_cache(bytes: u64) -> Cache<Key, Slot, Weigher> {
-    let capacity = bytes.max(CACHE_BYTES_MIN);
-    let shards = (capacity / CACHE_SHARD_BYTES).clamp(1, CACHE_SHARDS_MAX);
-    let options = OptionsBuilder::new()
-        .shards(usize::try_from(shards).expect("clamped above"))
-        .estimated_items_capacity(usize::try_from(capacity / CACHE_ENTRY_BYTES_MEAN).unwrap_or(usize::MAX))
-        .weight_capacity(capacity)
-        .build()
-        .expect("capacities are given");
-    Cache::with_options(options, Weigher, DefaultHashBuilder::default(), DefaultLifecycle::default())
 }

@@ -1,5 +1,5 @@
-//! The ordered engine under the state: `trait Engine`, with sled behind it, or an engine in memory for many replicas
-//! in one process. A simulator brings its own ([`simulate_with`]).
+//! The engine that holds a state's manifest: `trait Engine`, with sled behind it, or an engine in memory for many
+//! replicas in one process. A simulator brings its own ([`simulate_with`]).
 //!
 //! Invariant: after a crash, an engine holds a prefix of the committed batches, each whole, and at least those that
 //! were committed before the last [`Engine::make_durable`] returned.
@@ -56,6 +56,20 @@ pub enum StoreError {
         /// Description of the damage.
         problem: String,
     },
+    /// The value is on other nodes, and not in this node's cache. Nothing is wrong with the state.
+    #[error("a value of {} bytes is not in this node's cache", .0.length)]
+    Absent(Box<Absent>),
+}
+
+/// A long value of a namespace in cache mode.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Absent {
+    /// Its stored key, which never gets another value.
+    pub key: Bytes,
+    /// Its BLAKE3.
+    pub hash: [u8; 32],
+    /// Its bytes.
+    pub length: usize,
 }
 
 impl StoreError {
@@ -82,11 +96,11 @@ pub fn simulate_with(open: OpenEngine) {
 ///
 /// # Errors
 /// Errors of the engine.
-pub fn open(dir: &Path, cache_bytes: u64) -> Result<Arc<dyn Engine>, StoreError> {
+pub fn open(dir: &Path) -> Result<Arc<dyn Engine>, StoreError> {
     if simulation::is_on() {
         return SIMULATED.get().expect("a simulator has called `simulate_with`")(dir);
     }
-    Ok(Arc::new(SledEngine::open(dir, cache_bytes)?))
+    Ok(Arc::new(SledEngine::open(dir)?))
 }
 
 /// Calls `each` with every key that starts with `prefix`, and its value, in order.
@@ -141,4 +155,10 @@ pub trait Engine: Send + Sync + 'static {
 
     /// The directory, if it has one.
     fn dir(&self) -> Option<&Path>;
+}
+
+impl std::fmt::Debug for dyn Engine {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Engine({:?})", self.dir())
+    }
 }

@@ -1,7 +1,7 @@
 //! The allocator of our processes: mimalloc.
 //!
 //! Messages are allocated on one thread and freed on another, at every hop; with the system's allocator a voter spent a
-//! seventh of its time on that. This is the second of the two files that may contain unsafe code, because the trait
+//! seventh of its time on that. This file may contain unsafe code, because the trait
 //! cannot be implemented otherwise; every function passes its arguments on unchanged.
 //!
 //! The system's allocator manages blocks of 32 MiB and more: it maps each separately, and unmaps it when it is freed.

@@ -8,6 +8,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crate::mapped::Mapped;
+
 /// Mode in which a file is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
@@ -70,6 +72,15 @@ pub trait DiskFile: Send + Sync + 'static {
     fn sync_all(&self) -> io::Result<()>;
     /// Returns once its bytes and its length are on disk.
     fn sync_data(&self) -> io::Result<()>;
+    /// The bytes of a file that is never changed again. They stay readable after it is closed or removed.
+    fn map(&self) -> io::Result<Mapped> {
+        let mut bytes = vec![0; usize::try_from(self.length()?).map_err(io::Error::other)?];
+        let mut at = 0;
+        while let read @ 1.. = self.read_at(&mut bytes[at..], at as u64)? {
+            at += read;
+        }
+        Ok(bytes.into())
+    }
     /// Locks the file for this process only, until it is closed. Simulated hosts share no directory.
     fn try_lock(&self) -> Result<(), TryLockError> {
         Ok(())
@@ -150,6 +161,10 @@ impl DiskFile for std::fs::File {
 
     fn sync_data(&self) -> io::Result<()> {
         std::fs::File::sync_data(self)
+    }
+
+    fn map(&self) -> io::Result<Mapped> {
+        Mapped::of(self)
     }
 
     fn try_lock(&self) -> Result<(), TryLockError> {

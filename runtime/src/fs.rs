@@ -12,6 +12,7 @@ use std::path::Path;
 
 use crate::disk::{Disk, DiskFile, SystemDisk};
 pub use crate::disk::{Kind, Mode};
+pub use crate::mapped::Mapped;
 use crate::simulation;
 
 fn on_disk<T>(action: impl FnOnce(&dyn Disk) -> T) -> T {

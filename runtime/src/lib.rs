@@ -35,6 +35,7 @@ pub mod http;
 pub mod id;
 pub mod local;
 mod log_writer;
+mod mapped;
 pub mod members;
 pub mod memory;
 pub mod mtls;

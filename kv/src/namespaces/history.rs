@@ -5,7 +5,7 @@ use cinnabar_kv_api::limits::{SCAN_BYTES_MAX, SCAN_RECORDS_MAX};
 use cinnabar_kv_api::namespace::Edit;
 use serde::{Deserialize, Serialize};
 
-use super::{At, View, ViewError};
+use super::{At, View, ViewError, version_in};
 use crate::state::namespace::{Cause, Change, End, Kind, Namespace, Version};
 
 /// Changes that are examined for one page of a difference.
@@ -55,14 +55,9 @@ impl View {
     /// # Errors
     /// [`ViewError`].
     pub fn committed(&self, space: &Namespace, key: &[u8], index: u64) -> Result<Option<Version>, ViewError> {
-        let full = space.key(key);
-        let (reading, start) = self.state.at_tip(|applied, namespaces| {
-            let reading = self.reading(applied, namespaces, &full, At::Committed(index))?.1;
-            let reading = reading.ok_or_else(|| self.gone(space))?;
-            let start = reading.start(key, self.stored(&full)?)?;
-            Ok::<_, ViewError>((reading, start))
-        })?;
-        reading.resolve(key, start)
+        let (full, tip) = (space.key(key), self.state.tip());
+        let reading = self.reading(&tip, &full, At::Committed(index))?.1.ok_or_else(|| self.gone(space))?;
+        reading.resolve(key, version_in(&tip, &full)?)
     }
 
     /// The change of one entry, if it is stored.

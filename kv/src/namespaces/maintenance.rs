@@ -35,7 +35,7 @@ impl View {
 
     fn leftovers(&self, space: &Namespace) -> Result<Vec<Bytes>, ViewError> {
         for prefix in space.prefixes() {
-            let keys = self.state.at_tip(|_, _| self.state.keys_from(&prefix, &prefix, BATCH_OPS_MAX))?;
+            let keys = self.state.tip().keys_from(&prefix, &prefix, BATCH_OPS_MAX)?;
             if !keys.is_empty() {
                 return Ok(keys);
             }
@@ -46,7 +46,7 @@ impl View {
     fn expiry(&self, space: &Namespace, unix_ms: u64) -> Result<Option<Work>, ViewError> {
         let prefix = space.internal(Kind::Expiry, &[], b"");
         let due = |limit| {
-            let keys = self.state.at_tip(|_, _| self.state.keys_from(&prefix, &prefix, limit))?;
+            let keys = self.state.tip().keys_from(&prefix, &prefix, limit)?;
             let parts = keys.into_iter().map(|key| key.slice(prefix.len()..));
             let parts = parts.map(|rest| (number(&rest), number(&rest[8..]), rest.slice(16..)));
             Ok::<Vec<_>, ViewError>(parts.take_while(|(expires_ms, _, _)| *expires_ms <= unix_ms).collect())

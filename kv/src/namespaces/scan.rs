@@ -5,10 +5,10 @@ use cinnabar_kv_api::limits::SERVICE_PREFIX;
 
 use super::{Access, At, View, ViewError};
 use crate::state::Record;
-use crate::state::namespace::{AFTER_SERVICES, Namespace, Version, decode};
+use crate::state::namespace::{AFTER_SERVICES, Namespace, Version};
 use crate::state::scan::{self, ScanError};
 
-/// Keys that are read at one entry; commits may wait during this.
+/// Keys that are read from one snapshot.
 const CHUNK_KEYS: usize = 128;
 /// Keys that are examined for one page, deleted ones included.
 const EXAMINED_MAX: usize = 16 * 1024;
@@ -124,20 +124,13 @@ impl View {
     /// [`ViewError`].
     pub fn chunk(&self, prefix: &[u8], after: &[u8], at: At) -> Result<Chunk, ViewError> {
         let from = [after, &[0]].concat().max(prefix.to_vec());
-        let started = self.state.at_tip(|applied, namespaces| {
-            let Some(reading) = self.reading(applied, namespaces, prefix, at)?.1 else { return Ok(None) };
-            let mut starts = Vec::with_capacity(CHUNK_KEYS);
-            for (key, newest) in self.state.records_from(prefix, &from, CHUNK_KEYS)? {
-                let start = reading.start(&key[reading.space.prefix.len()..], Some(decode(&newest)?))?;
-                starts.push((key, start));
-            }
-            Ok::<_, ViewError>(Some((reading, starts)))
-        })?;
-        let Some((reading, starts)) = started else { return Ok(Chunk::default()) };
-        let last = starts.last().filter(|_| starts.len() == CHUNK_KEYS).map(|(key, _)| key.clone());
-        let mut versions = Vec::with_capacity(starts.len());
-        for (key, start) in starts {
-            let version = reading.resolve(&key[reading.space.prefix.len()..], start)?;
+        let tip = self.state.tip();
+        let Some(reading) = self.reading(&tip, prefix, at)?.1 else { return Ok(Chunk::default()) };
+        let stored = tip.records_from(prefix, &from, CHUNK_KEYS)?;
+        let last = stored.last().filter(|_| stored.len() == CHUNK_KEYS).map(|(key, _)| key.clone());
+        let mut versions = Vec::with_capacity(stored.len());
+        for (key, newest) in stored {
+            let version = reading.resolve(&key[reading.space.prefix.len()..], Some(Version::decode(&newest)?))?;
             versions.extend(version.filter(|version| version.value.is_some()).map(|version| (key, version)));
         }
         Ok((versions, last))

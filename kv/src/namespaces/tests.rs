@@ -387,7 +387,7 @@ fn the_largest_record_survives_a_restart_and_a_snapshot_in_mid_rollout() {
     let publish = store.load(vec![large(1)]);
     store.act(Action::Commit { publish, plan: Some(plan()), force: false }).unwrap();
     let file = directory.path().join("snapshot");
-    store.nodes[2].open_dump(|_| ()).unwrap().0.write(&file, None).unwrap();
+    store.nodes[2].open_dump(|_| ()).0.write(&file, None).unwrap();
     let options = LocalOptions { dir: Some(directory.path().join("state")), ..LocalOptions::default() };
     node(0, options.clone()).install(&file).unwrap();
     for (stage, byte) in [(0, 1), (1, 0)] {

@@ -243,7 +243,7 @@ impl RaftStateMachine<Types> for StateMachine {
             SnapshotData::Here(from) => {
                 let dir = tempfile_dir(&local)?;
                 let path = dir.join("transfer.snap");
-                let (dump, ()) = from.open_dump(|_| ()).map_err(io::Error::other)?;
+                let (dump, ()) = from.open_dump(|_| ());
                 dump.write(&path, None).map_err(io::Error::other)?;
                 local.install(&path).map_err(io::Error::other)
             }

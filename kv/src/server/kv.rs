@@ -269,8 +269,6 @@ impl Kv for KvService {
         let (read, scan, now) = (view.clone(), token.scan, self.node.env.clock.unix_ms());
         let page = blocking(move || {
             let PageRequest { prefix, after, records_max, bytes_max, .. } = &wanted;
-            // Records before this page are not requested again, even if the answer is lost.
-            read.state.scan_passed(scan, after);
             let page_of = if wanted.keys_only { State::scan_keys } else { State::scan_page };
             let core = || page_of(&read.state, scan, now, prefix, after, *records_max, *bytes_max);
             let page = read.page(&access, &wanted, core);

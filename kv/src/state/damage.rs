@@ -8,7 +8,6 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use super::hash::Space;
 use crate::limits::{DAMAGED_KEYS_LOGGED, DAMAGED_KEYS_MAX};
 use crate::store::StoreError;
 
@@ -16,18 +15,21 @@ use crate::store::StoreError;
 #[derive(Debug, Default)]
 pub struct Damage {
     keys: Mutex<BTreeSet<Bytes>>,
-    /// The engine cannot list a part of its keys.
-    in_engine: AtomicBool,
+    /// Numbers of damaged tables.
+    tables: Mutex<BTreeSet<u32>>,
+    /// The parity of one of them was not enough.
+    is_beyond_repair: AtomicBool,
     repaired: AtomicU64,
 }
 
 impl Damage {
-    /// Number of damaged records. A damaged page of the engine counts as one.
+    /// Number of damaged records. A damaged table counts as one.
     pub fn count(&self) -> usize {
-        self.keys.lock().len() + usize::from(self.is_in_engine())
+        let keys = self.keys.lock().len();
+        keys + self.tables.lock().len()
     }
 
-    /// Stored keys of the damaged records.
+    /// Stored keys of the records whose long values are damaged.
     pub fn keys(&self) -> Vec<Bytes> {
         self.keys.lock().iter().cloned().collect()
     }
@@ -37,14 +39,18 @@ impl Damage {
         self.repaired.swap(0, Ordering::Relaxed)
     }
 
-    pub(super) fn is_in_engine(&self) -> bool {
-        self.in_engine.load(Ordering::Relaxed)
+    /// Has a table more damage than its parity repairs? The keys in it are not known, so no copy of a record helps.
+    pub fn is_beyond_repair(&self) -> bool {
+        self.is_beyond_repair.load(Ordering::Relaxed)
     }
 
-    pub(super) fn report(&self, space: Space, key: &[u8], error: &StoreError) {
+    pub(super) fn tables(&self) -> BTreeSet<u32> {
+        self.tables.lock().clone()
+    }
+
+    pub(super) fn report(&self, key: &[u8], error: &StoreError) {
         let mut keys = self.keys.lock();
-        // A session is read only at the start, which then fails.
-        let is_new = space == Space::Record && keys.len() < DAMAGED_KEYS_MAX && keys.insert(key.to_vec().into());
+        let is_new = keys.len() < DAMAGED_KEYS_MAX && keys.insert(key.to_vec().into());
         let is_logged = is_new && keys.len() <= DAMAGED_KEYS_LOGGED;
         drop(keys);
         if is_logged {
@@ -52,10 +58,21 @@ impl Damage {
         }
     }
 
-    pub(super) fn report_engine(&self, error: &StoreError) {
-        if !self.in_engine.swap(true, Ordering::Relaxed) {
-            tracing::error!(%error, "a page of the storage engine is unreadable: this node needs a new state");
+    pub(super) fn report_table(&self, number: u32, error: &StoreError) {
+        if self.tables.lock().insert(number) {
+            tracing::error!(%error, "a table is damaged: repairing it");
         }
+    }
+
+    pub(super) fn give_up(&self, error: &StoreError) {
+        if !self.is_beyond_repair.swap(true, Ordering::Relaxed) {
+            tracing::error!(%error, "a table cannot be repaired: this node needs a new state");
+        }
+    }
+
+    pub(super) fn clear_table(&self, number: u32, is_repaired: bool) {
+        self.repaired.fetch_add(is_repaired.into(), Ordering::Relaxed);
+        self.tables.lock().remove(&number);
     }
 
     pub(super) fn clear(&self, key: &[u8]) {

@@ -1,102 +1,74 @@
-//! Moves applied ranges into the engine, in order, several in one batch, and knows which index is on disk.
+//! Publishes applied ranges to readers, and moves them to the disk on its own thread.
 //!
-//! It collects ranges for a moment before it writes. Each batch wakes the engine's threads, delays readers that miss
-//! the cache, and writes the point and the clients' sessions again, so few large batches cost less than many small
-//! ones. Ranges that wait are readable from memory. If a caller waits for the engine, nothing is collected.
-//!
-//! Between batches it repairs records, and cleans the value files: a step when nothing else waits, and more after a
-//! large batch.
-//!
-//! Invariant: a batch consists of whole ranges with the point after the last of them, so that the engine always holds
-//! one applied state. An error ends the flusher permanently: what it could not write is still in the log, and the
-//! process must end.
+//! A turn of the thread flushes the runs in memory if they are large or a caller waits for the disk, repairs, does a
+//! step of cleaning and of merging, and commits all that with one manifest.
+//! Invariant: a manifest describes the state after one applied entry. An error ends the flusher permanently: what it
+//! could not write is still in the log, and the process must end.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
 
+use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cinnabar_runtime::threads::{Turn, Worker};
-use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::Pending;
-use super::hash::{Digest, Space};
 use super::meta::Meta;
-use super::record::{Record, Records};
+use super::record::Record;
 use super::record_writer::RecordWriter;
-use crate::limits::{BATCH_BYTES, BATCH_RECORDS, CLEAN_STEP_BYTES, CLEANED_PER_WRITTEN, GATHER_MS};
+use super::runs::{self, Merge, Run, RunBuilder};
+use super::snapshot::Snapshot;
+use super::stored::Tables;
+use crate::limits::{
+    CALM_BYTES_MAX, CLEAN_STEP_BYTES, CLEANED_PER_WRITTEN, FLUSH_BYTES, MEMORY_MERGE_BYTES_MAX, PENDING_BYTES_MAX,
+    RUNS_MAX,
+};
 use crate::store::StoreError;
 
-/// One record of a range, as it goes to the engine.
-#[derive(Debug)]
-pub(super) struct Stored {
-    pub space: Space,
-    pub key: Bytes,
-    pub new: Option<Record>,
-    pub digest: Digest,
-    pub old_length: usize,
-}
-
-/// An applied range that is not in the engine yet.
-#[derive(Debug)]
-pub(super) struct Range {
-    pub index: u64,
-    pub meta: Meta,
-    pub records: Vec<Stored>,
-}
-
-/// Size of an engine batch, or of the ranges that wait for one.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Load {
-    records: usize,
-    /// Bytes of keys and values.
-    bytes: usize,
-}
-
-impl Load {
-    fn of(range: &Range) -> Self {
-        let length = |stored: &Stored| stored.key.len() + stored.new.as_ref().map_or(0, |record| record.value.len());
-        Self { records: range.records.len(), bytes: range.records.iter().map(length).sum() }
-    }
-
-    fn with(self, other: Self) -> Self {
-        Self { records: self.records + other.records, bytes: self.bytes + other.bytes }
-    }
-
-    fn without(self, other: Self) -> Self {
-        Self { records: self.records - other.records, bytes: self.bytes - other.bytes }
-    }
-
-    fn fits(self) -> bool {
-        self.records <= BATCH_RECORDS && self.bytes <= BATCH_BYTES
-    }
-}
-
+/// Locked while the current snapshot is replaced.
 #[derive(Debug, Default)]
 struct Queue {
-    ranges: VecDeque<Range>,
-    /// Copies of damaged records; removed when they are stored or refused.
-    repairs: BTreeMap<Bytes, Record>,
-    /// Size of the ranges.
-    load: Load,
-    /// Number of callers that wait for the engine: if there are any, nothing is collected.
-    waiting: usize,
-    /// The thread is committing a batch.
+    /// Number of the oldest runs in memory that the thread is flushing.
+    frozen: usize,
+    /// Keys whose long values the other runs replace.
+    replaced: Vec<Bytes>,
+    /// Index that a caller needs on the disk.
+    wanted: u64,
+    /// Copies of damaged records, if a repair was asked for.
+    repairs: Option<BTreeMap<Bytes, Record>>,
+    /// Bytes that had been written at the last request for the disk.
+    written_before: u64,
+    /// Little was written between the last two such requests, and since.
+    is_calm: bool,
+    /// There may be something to clean or to merge.
+    has_chores: bool,
+    /// The thread is in a turn.
     busy: bool,
+    turns: u64,
     stop: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Shared {
+    current: ArcSwap<Snapshot>,
     queue: Mutex<Queue>,
     more: Condvar,
     less: Condvar,
-    flushed: AtomicU64,
     durable: AtomicU64,
+    /// Bytes of all runs that were published.
+    written: AtomicU64,
     failed: AtomicBool,
     /// It failed because of damaged bytes. After any other failure, the state on disk is still right.
     found_damage: AtomicBool,
+}
+
+/// The work of one turn.
+struct Work {
+    /// The state to flush, and the keys whose long values its runs in memory replace.
+    flush: Option<(Arc<Snapshot>, Vec<Bytes>)>,
+    repairs: Option<BTreeMap<Bytes, Record>>,
+    is_calm: bool,
 }
 
 /// Handle through which the state uses the flusher.
@@ -107,89 +79,136 @@ pub(super) struct Flusher {
 }
 
 impl Drop for Flusher {
-    /// Waits for the batch that is being committed, and drops the others. Once the worker is dropped as well, nothing
-    /// writes to the engine.
+    /// Ends the thread after its turn, without a flush. Once the worker is dropped as well, nothing writes.
     fn drop(&mut self) {
         self.shared.queue.lock().stop = true;
         self.shared.more.notify_all();
     }
 }
 
+/// Merges the newest runs in memory while that is due, so that a read searches few of them.
+fn merge_in_memory(memory: &mut Vec<Arc<Run>>, frozen: usize) -> Result<(), StoreError> {
+    let mut bytes = 0;
+    let sizes = memory[frozen..].iter().rev().map(|run| run.iter().map(|table| table.bytes.len()).sum::<usize>());
+    let small = sizes.take_while(|size| {
+        bytes += size;
+        bytes <= MEMORY_MERGE_BYTES_MAX
+    });
+    let first = memory.len() - runs::due(small, false);
+    if first < memory.len() {
+        let inputs = memory.split_off(first);
+        let mut run = RunBuilder::with_capacity(inputs.iter().map(|run| run[0].bytes.len()).sum());
+        let mut merge = Merge::new(inputs.iter().rev().map(|run| (&run[..], &b""[..])))?;
+        while let Some((key, entry)) = merge.next()? {
+            run.push(key, entry);
+        }
+        memory.push(run.finish().into());
+    }
+    Ok(())
+}
+
 impl Flusher {
-    /// Starts the thread; it ends with the state.
-    pub(super) fn start(
-        index: u64,
-        mut writer: RecordWriter,
-        pending: Arc<RwLock<Pending>>,
-    ) -> Result<Self, StoreError> {
-        let shared = Shared { flushed: index.into(), durable: index.into(), ..Shared::default() };
-        let shared = Arc::new(shared);
+    /// Starts the thread, with a state that is on disk; it ends with the state.
+    pub(super) fn start(snapshot: Snapshot, mut writer: RecordWriter) -> Result<Self, StoreError> {
+        let shared = Arc::new(Shared {
+            durable: snapshot.index().into(),
+            current: ArcSwap::from_pointee(snapshot),
+            queue: Mutex::new(Queue { has_chores: true, ..Queue::default() }),
+            more: Condvar::new(),
+            less: Condvar::new(),
+            written: 0.into(),
+            failed: false.into(),
+            found_damage: false.into(),
+        });
         let worker = Worker::start("state-flusher", {
             let shared = shared.clone();
-            let mut may_clean = true;
-            move |wait| shared.turn(&mut writer, &pending, &mut may_clean, wait)
+            move |wait| shared.turn(&mut writer, wait)
         })?;
         Ok(Self { shared, worker })
     }
 
-    /// Queues a range; waits while there is no room.
-    pub(super) fn push(&self, range: Range, has_room: impl Fn() -> bool) -> Result<(), StoreError> {
-        let mut queue = self.shared.queue.lock();
-        queue.load = queue.load.with(Load::of(&range));
-        queue.ranges.push_back(range);
-        // While the thread collects ranges, it is woken only when it has enough.
-        if queue.ranges.len() == 1 || queue.is_full() {
-            self.shared.more.notify_one();
-        }
-        self.wait(&mut queue, |queue| !has_room() && (queue.busy || !queue.ranges.is_empty()));
-        if self.failed() { Err(self.shared.failure()) } else { Ok(()) }
+    pub(super) fn current(&self) -> &ArcSwap<Snapshot> {
+        &self.shared.current
     }
 
-    /// Queues copies of damaged records, and waits until they are stored or refused.
+    /// Makes a range readable: its run, in the snapshot that `after` completes. Waits while too much is in memory.
+    pub(super) fn publish(
+        &self,
+        run: Run,
+        replaced: Vec<Bytes>,
+        after: impl FnOnce(Vec<Arc<Run>>, Arc<Tables>) -> Snapshot,
+    ) -> Result<(), StoreError> {
+        let shared = &self.shared;
+        let mut queue = shared.queue.lock();
+        let before = shared.current.load_full();
+        let mut memory = before.memory.clone();
+        let bytes = runs::size(&run) as u64;
+        let written = shared.written.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        queue.is_calm &= written - queue.written_before <= CALM_BYTES_MAX;
+        memory.extend((!run.is_empty()).then(|| run.into()));
+        merge_in_memory(&mut memory, queue.frozen)?;
+        queue.replaced.extend(replaced);
+        let snapshot = after(memory, before.tables.clone());
+        if !queue.busy && snapshot.memory_bytes() >= FLUSH_BYTES {
+            shared.more.notify_one();
+        }
+        shared.current.store(snapshot.into());
+        self.wait(&mut queue, |_| shared.current.load().memory_bytes() >= PENDING_BYTES_MAX)
+    }
+
+    /// Repairs damaged tables, and stores copies of damaged records or refuses them.
     pub(super) fn repair(&self, copies: BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
         let mut queue = self.shared.queue.lock();
-        queue.repairs.extend(copies);
-        self.wait(&mut queue, |queue| !queue.repairs.is_empty());
-        if self.failed() { Err(self.shared.failure()) } else { Ok(()) }
+        queue.repairs.get_or_insert_default().extend(copies);
+        let done = queue.turns + 1 + u64::from(queue.busy);
+        self.wait(&mut queue, |queue| queue.turns < done)
     }
 
-    /// Waits until the engine has everything up to an applied index.
-    pub(super) fn drain(&self, index: u64) {
+    pub(super) fn make_durable(&self) -> Result<u64, StoreError> {
         let mut queue = self.shared.queue.lock();
-        self.wait(&mut queue, |_| self.shared.flushed.load(Ordering::Acquire) < index);
+        let (index, written) = (self.shared.current.load().index(), self.written());
+        queue.is_calm = written - std::mem::replace(&mut queue.written_before, written) <= CALM_BYTES_MAX;
+        (queue.wanted, queue.has_chores) = (index, true);
+        self.shared.more.notify_one();
+        self.wait(&mut queue, |_| self.durable() < index).map(|()| self.durable())
     }
 
-    fn wait(&self, queue: &mut MutexGuard<'_, Queue>, needed: impl Fn(&Queue) -> bool) {
-        if self.failed() || !needed(queue) {
-            return;
+    /// Returns once the thread writes nothing more.
+    pub(super) fn stop(&self) {
+        let mut queue = self.shared.queue.lock();
+        queue.stop = true;
+        self.shared.more.notify_all();
+        self.shared.less.notify_all();
+        while queue.busy && self.worker.is_thread() {
+            self.shared.less.wait(&mut queue);
         }
-        queue.waiting += 1;
-        self.shared.more.notify_one();
-        while !self.failed() && needed(queue) {
+    }
+
+    fn wait(&self, queue: &mut MutexGuard<'_, Queue>, needed: impl Fn(&Queue) -> bool) -> Result<(), StoreError> {
+        while !self.failed() && !queue.stop && needed(queue) {
+            self.shared.more.notify_one();
             if self.worker.is_thread() {
                 self.shared.less.wait(queue);
             } else {
                 MutexGuard::unlocked(queue, || self.worker.help());
             }
         }
-        queue.waiting -= 1;
-    }
-
-    pub(super) fn make_durable(&self, records: &Records) -> Result<u64, StoreError> {
-        if self.failed() {
-            return Err(self.shared.failure());
+        if !self.failed() {
+            return Ok(());
         }
-        let flushed = self.shared.flushed.load(Ordering::Acquire);
-        if let Err(error) = records.make_durable() {
-            self.shared.fail(&error);
-            return Err(error);
-        }
-        self.shared.durable.fetch_max(flushed, Ordering::AcqRel);
-        Ok(flushed)
+        let problem = "earlier changes could not be written".to_owned();
+        Err(match self.shared.found_damage.load(Ordering::Acquire) {
+            true => StoreError::Damaged { what: "state", problem },
+            false => std::io::Error::other(problem).into(),
+        })
     }
 
     pub(super) fn durable(&self) -> u64 {
         self.shared.durable.load(Ordering::Acquire)
+    }
+
+    pub(super) fn written(&self) -> u64 {
+        self.shared.written.load(Ordering::Relaxed)
     }
 
     pub(super) fn failed(&self) -> bool {
@@ -197,149 +216,80 @@ impl Flusher {
     }
 }
 
-impl Queue {
-    fn is_full(&self) -> bool {
-        self.load.records >= BATCH_RECORDS || self.load.bytes >= BATCH_BYTES
-    }
-
-    /// The ranges of the next batch.
-    fn take(&mut self) -> Vec<Range> {
-        let mut taken: Vec<Range> = Vec::new();
-        let mut load = Load::default();
-        while let Some(next) = self.ranges.front().map(Load::of)
-            && (taken.is_empty() || load.with(next).fits())
-        {
-            load = load.with(next);
-            taken.extend(self.ranges.pop_front());
-        }
-        self.load = self.load.without(load);
-        taken
-    }
-}
-
 impl Shared {
-    fn fail(&self, error: &StoreError) {
-        self.found_damage.fetch_or(error.is_damage(), Ordering::AcqRel);
-        self.failed.store(true, Ordering::Release);
-    }
-
-    fn failure(&self) -> StoreError {
-        let problem = "an earlier batch could not be written".to_owned();
-        match self.found_damage.load(Ordering::Acquire) {
-            true => StoreError::Damaged { what: "state", problem },
-            false => std::io::Error::other(problem).into(),
-        }
-    }
-
-    /// Waits for ranges, unless there is other work; and after the first range for some more.
-    fn gather(&self, queue: &mut MutexGuard<'_, Queue>, has_work: bool) {
-        while queue.ranges.is_empty() && queue.repairs.is_empty() && !queue.stop && !has_work {
-            self.more.wait(queue);
-        }
-        let gather = Duration::from_millis(GATHER_MS);
-        while !queue.ranges.is_empty() && !queue.stop && queue.waiting == 0 && !queue.is_full() {
-            if self.more.wait_for(queue, gather).timed_out() {
-                break;
-            }
-        }
-    }
-
-    /// The ranges of the next batch, if any; none when the thread must end.
-    fn next(&self, wait: bool, has_work: bool) -> Option<Vec<Range>> {
+    /// The work of the next turn; if `wait` is set, waits for some. `is_behind`: there are too many runs on disk.
+    fn next(&self, wait: bool, is_behind: bool) -> Result<Work, Turn> {
         let mut queue = self.queue.lock();
-        if wait {
-            self.gather(&mut queue, has_work);
+        loop {
+            if queue.stop {
+                return Err(Turn::Ended);
+            }
+            let current = self.current.load_full();
+            let is_due = queue.wanted > self.durable.load(Ordering::Acquire) || current.memory_bytes() >= FLUSH_BYTES;
+            if is_due || queue.has_chores || queue.repairs.is_some() {
+                let flush = (is_due && !(is_behind && queue.has_chores)).then(|| {
+                    queue.frozen = current.memory.len();
+                    (current, std::mem::take(&mut queue.replaced))
+                });
+                (queue.busy, queue.has_chores) = (true, false);
+                return Ok(Work { flush, repairs: queue.repairs.take(), is_calm: queue.is_calm });
+            }
+            drop(current);
+            if !wait {
+                return Err(Turn::Idle);
+            }
+            self.more.wait(&mut queue);
         }
-        if queue.stop {
-            return None;
-        }
-        queue.busy = !queue.ranges.is_empty();
-        Some(queue.take())
     }
 
-    /// Wakes the callers that wait for the engine.
-    fn end_batch(&self) {
-        self.queue.lock().busy = false;
+    fn turn(&self, writer: &mut RecordWriter, wait: bool) -> Turn {
+        let work = match self.next(wait, writer.layers.len() > RUNS_MAX) {
+            Ok(work) => work,
+            Err(turn) => return turn,
+        };
+        let result = self.work(writer, work);
+        if let Err(error) = &result {
+            tracing::error!(%error, "the state cannot be written; this process must exit");
+            self.found_damage.store(error.is_damage(), Ordering::Release);
+            self.failed.store(true, Ordering::Release);
+        }
+        let mut queue = self.queue.lock();
+        (queue.busy, queue.turns) = (false, queue.turns + 1);
+        queue.has_chores |= matches!(result, Ok(true));
         self.less.notify_all();
+        if result.is_ok() { Turn::Done } else { Turn::Ended }
     }
 
-    /// Commits the next batch, and cleans; if `wait` is set, waits for work. `may_clean`: the last turn may have left
-    /// files to clean.
-    fn turn(&self, writer: &mut RecordWriter, pending: &RwLock<Pending>, may_clean: &mut bool, wait: bool) -> Turn {
-        let Some(taken) = self.next(wait, *may_clean) else { return Turn::Ended };
-        let repairs = self.queue.lock().repairs.clone();
-        if taken.is_empty() && repairs.is_empty() && !*may_clean {
-            return Turn::Idle;
+    /// Returns whether there may be more to clean or to merge.
+    fn work(&self, writer: &mut RecordWriter, Work { flush, repairs, is_calm }: Work) -> Result<bool, StoreError> {
+        let has_news = flush.is_some() || repairs.is_some();
+        let mut written = 0;
+        if let Some((snapshot, replaced)) = flush {
+            written = snapshot.memory_bytes();
+            writer.flush(&snapshot.memory, replaced, Meta::clone(&snapshot.meta))?;
         }
-        match self.repair(writer, &repairs).and_then(|()| self.work(writer, pending, taken)) {
-            Ok(cleaned) => {
-                *may_clean = cleaned;
-                Turn::Done
-            }
-            Err(error) => {
-                tracing::error!(%error, "the state cannot be written; this process must exit");
-                self.fail(&error);
-                self.end_batch();
-                Turn::Ended
-            }
-        }
-    }
-
-    fn repair(&self, writer: &mut RecordWriter, repairs: &BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
-        if !repairs.is_empty() {
-            writer.repair(repairs)?;
-            self.queue.lock().repairs.retain(|key, _| !repairs.contains_key(key));
-            self.less.notify_all();
-        }
-        Ok(())
-    }
-
-    /// Returns whether there may be more to clean.
-    fn work(
-        &self,
-        writer: &mut RecordWriter,
-        pending: &RwLock<Pending>,
-        taken: Vec<Range>,
-    ) -> Result<bool, StoreError> {
-        let written: usize = taken.iter().map(|range| Load::of(range).bytes).sum();
-        if let Some(last) = taken.last() {
-            write(writer, &taken)?;
-            writer.commit(last.meta.clone())?;
-            self.flushed.store(last.index, Ordering::Release);
-            pending.write().leave(&taken);
-            self.end_batch();
-        }
-        drop(taken);
+        let repaired = repairs.map(|copies| writer.repair_tables().and_then(|()| writer.repair(copies))).transpose()?;
+        let mut has_chores = false;
         for _ in 0..=written * CLEANED_PER_WRITTEN / CLEAN_STEP_BYTES as usize {
             if !writer.clean()? {
-                return Ok(false);
+                break;
             }
+            has_chores = true;
         }
-        Ok(true)
-    }
-}
-
-/// Writes each record once, as it is after the last range, over the engine's record from before the first.
-fn write(writer: &mut RecordWriter, ranges: &[Range]) -> Result<(), StoreError> {
-    let mut newest: BTreeMap<(Space, &Bytes), (&Stored, usize)> = BTreeMap::new();
-    for stored in ranges.iter().flat_map(|range| &range.records) {
-        let place = newest.entry((stored.space, &stored.key)).or_insert((stored, stored.old_length));
-        place.0 = stored;
-    }
-    newest.into_iter().try_for_each(|((space, key), (stored, old_length))| {
-        writer.write(space, key, stored.new.as_ref().map(|record| (record, stored.digest)), old_length)
-    })
-}
-
-impl Pending {
-    fn leave(&mut self, ranges: &[Range]) {
-        for range in ranges {
-            for stored in range.records.iter().filter(|stored| stored.space == Space::Record) {
-                let newest = self.records.get(&stored.key).is_some_and(|waiting| waiting.index == range.index);
-                if newest && let Some(gone) = self.records.remove(&stored.key) {
-                    self.bytes -= stored.key.len() + gone.slot.as_ref().map_or(0, |record| record.value.len());
-                }
-            }
+        has_chores |= writer.merge(is_calm);
+        if !has_news && !has_chores {
+            return Ok(false);
         }
+        writer.commit()?;
+        let tables = writer.tables();
+        let mut queue = self.queue.lock();
+        let before = self.current.load_full();
+        let memory = before.memory[std::mem::take(&mut queue.frozen)..].to_vec();
+        let (point, namespaces, meta) = (before.point.clone(), before.namespaces.clone(), before.meta.clone());
+        self.current.store(Snapshot { point, namespaces, meta, memory, tables }.into());
+        self.durable.store(writer.meta().applied.index, Ordering::Release);
+        drop(queue);
+        repaired.iter().flatten().for_each(|key| writer.damage.note_repaired(key));
+        Ok(has_chores)
     }
 }

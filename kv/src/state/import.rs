@@ -1,126 +1,125 @@
-//! Fills an empty engine with the records of a snapshot, and computes their sum.
+//! Builds the tables of a new state from the records of a snapshot file, and verifies them.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
-use cinnabar_kv_api::ClientId;
-use cinnabar_runtime::allocator::give_back;
-
-use super::Point;
-use super::hash::{Space, Sum, digest};
-use super::meta::Meta;
-use super::record::Record;
+use super::hash::{self, SESSIONS};
+use super::meta::{Meta, Point};
+use super::record::{Entry, Place};
 use super::record_writer::RecordWriter;
-use super::sessions::Session;
-use crate::limits::{IMPORT_BATCH_BYTES, IMPORT_SYNC_BYTES, INLINE_BYTES_MAX};
-use crate::store::{Engine, StoreError};
+use super::runs::{Run, RunBuilder};
+use super::selection::Selection;
+use crate::limits::TABLE_BYTES;
+use crate::store::StoreError;
 
 /// Reason why records cannot be imported.
 #[derive(Debug, thiserror::Error)]
 pub enum ImportError {
-    /// They are out of order, or not valid records.
+    /// They are out of order, or not those of the state.
     #[error("{0}")]
     Malformed(String),
-    /// Errors of the engine.
+    /// Errors of the engine or the files.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Sums up records and stores them. The default one only sums them up.
-#[derive(Default)]
+/// Sums up records, and stores them if it has a writer.
 pub struct Importer {
+    /// The state that the records claim to be.
+    point: Point,
+    selection: Selection,
+    meta: Meta,
+    last_key: Vec<u8>,
     writer: Option<RecordWriter>,
-    sum: Sum,
-    records: u64,
-    record_bytes: u64,
-    sessions: u64,
-    /// The last item: is it a record and not a session, and its key.
-    last: (bool, Bytes),
-    batch_bytes: usize,
-    unsynced_bytes: usize,
+    builder: RunBuilder,
+    saved: Run,
 }
 
 impl Importer {
-    /// Creates an importer that stores into an empty engine.
+    /// Expects the records of the state at `point`. With the writer of an empty state, it stores those that the writer
+    /// selects; without one, it verifies all.
     ///
     /// # Errors
-    /// Errors of the engine or its directory.
-    pub fn into(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
-        Ok(Self { writer: Some(RecordWriter::open(engine)?), ..Self::default() })
+    /// [`ImportError::Malformed`] if the point's partitions do not have its state hash.
+    pub fn new(point: Point, writer: Option<RecordWriter>) -> Result<Self, ImportError> {
+        if hash::state_hash(&point.partitions) != point.state_hash {
+            return Err(ImportError::Malformed("its partitions do not have its state hash".to_owned()));
+        }
+        Ok(Self {
+            point,
+            selection: writer.as_ref().map(|writer| writer.selection.clone()).unwrap_or_default(),
+            meta: Meta::default(),
+            last_key: Vec::new(),
+            builder: RunBuilder::with_capacity(if writer.is_some() { TABLE_BYTES } else { 0 }),
+            saved: Run::new(),
+            writer,
+        })
     }
 
-    /// Adds the next record: sessions first, then records, each by key.
+    /// The part of the store that it needs.
+    pub fn selection(&self) -> &Selection {
+        &self.selection
+    }
+
+    /// Adds the next record, in the order of keys.
     ///
     /// # Errors
-    /// [`ImportError::Malformed`] if it is out of order or not a valid record; errors of the engine.
-    pub fn add(&mut self, space: u8, key: Bytes, record: Record) -> Result<(), ImportError> {
-        let malformed = |problem: &str| ImportError::Malformed(problem.to_owned());
-        let kind = match space {
-            b's' => Space::Session,
-            b'k' => Space::Record,
-            _ => return Err(ImportError::Malformed(format!("a record of kind {space}"))),
-        };
-        // Sessions come before records, although their letter is later in the alphabet.
-        let place = (kind == Space::Record, key.clone());
-        if place <= self.last {
-            return Err(malformed("records are out of order"));
-        }
-        let digest = digest(kind, &key, record.mod_index, &record.value);
-        self.sum.add(&digest);
-        if kind == Space::Session {
-            let session = Session::decode(&record.value).ok().filter(|_| key.len() == size_of::<ClientId>());
-            session.ok_or_else(|| malformed("a session does not follow its format"))?;
-            self.sessions += 1;
+    /// [`ImportError`].
+    pub fn add(&mut self, key: &[u8], entry: Entry<'_>) -> Result<(), ImportError> {
+        let problem = if *key <= self.last_key[..] {
+            "records are out of order"
+        } else if entry.mod_index > self.point.applied.index {
+            "a record from after its index"
+        } else if !self.point.partitions.contains_key(hash::partition_of(key)) {
+            "a record of a partition that it does not list"
+        } else if entry.place() == Some(Place::Absent) && !self.selection.leaves_out_value(key) {
+            "a record without its value"
         } else {
-            self.records += 1;
-            self.record_bytes += (key.len() + record.value.len()) as u64;
-        }
-        if let Some(writer) = &mut self.writer {
-            self.batch_bytes += key.len() + record.value.len().min(INLINE_BYTES_MAX) + digest.len();
-            writer.write(kind, &key, Some((&record, digest)), 0)?;
-        }
-        self.last = place;
-        if self.batch_bytes >= IMPORT_BATCH_BYTES { Ok(self.flush()?) } else { Ok(()) }
+            key.clone_into(&mut self.last_key);
+            return if self.selection.stores(key) { Ok(self.store(key, entry)?) } else { Ok(()) };
+        };
+        Err(ImportError::Malformed(problem.to_owned()))
     }
 
-    fn flush(&mut self) -> Result<(), StoreError> {
+    fn store(&mut self, key: &[u8], entry: Entry<'_>) -> Result<(), StoreError> {
+        self.meta.add(key, entry);
         let Some(writer) = &mut self.writer else { return Ok(()) };
-        self.unsynced_bytes += std::mem::take(&mut self.batch_bytes);
-        writer.commit_part()?;
-        if self.unsynced_bytes >= IMPORT_SYNC_BYTES {
-            self.unsynced_bytes = 0;
-            writer.records().make_durable()?;
-            // sled writes through blocks of a segment's size, which it has freed now.
-            give_back();
+        self.builder.push(key, Some(writer.place(key, entry)?));
+        if let Some(table) = self.builder.tables.pop() {
+            self.saved.push(writer.save(&table)?);
         }
         Ok(())
     }
 
-    /// Compares the computed sum and counts with those in a snapshot's header.
+    /// Compares the hashes of the selected partitions with those of the point; with everything selected, its counts and
+    /// this number of sessions, too.
     ///
     /// # Errors
     /// A description of what does not match.
-    pub fn check(&self, point: &Point, sessions: u64) -> Result<(), String> {
-        let counts = (self.records, self.record_bytes, self.sessions);
-        let expected = (point.records, point.record_bytes, sessions);
-        if counts != expected {
+    pub fn check(&mut self, sessions: u64) -> Result<(), String> {
+        let counts = (self.meta.records, self.meta.record_bytes, self.meta.sessions);
+        let expected = (self.point.records, self.point.record_bytes, sessions);
+        if self.selection.kept.is_none() && counts != expected {
             return Err(format!("records, bytes and sessions are {counts:?}, its header says {expected:?}"));
         }
-        let hash = self.sum.hash(self.records + self.sessions);
-        if hash == point.state_hash {
-            Ok(())
-        } else {
-            Err(format!("its records hash to {hash}, its header says {}", point.state_hash))
+        let found = self.meta.sums.partitions();
+        let mut needed =
+            self.point.partitions.iter().filter(|(name, _)| *name == SESSIONS || self.selection.verifies(name));
+        match needed.find(|(name, hash)| found.get(*name) != Some(hash)) {
+            Some((name, _)) => {
+                Err(format!("the records of partition \"{}\" do not hash to its header's value", name.escape_ascii()))
+            }
+            None => Ok(()),
         }
     }
 
-    /// Stores the remaining records and the point; returns once everything is on disk.
+    /// Stores the rest, with the ids and members of `point`; returns the writer once everything is on disk.
     ///
     /// # Errors
-    /// Errors of the engine.
-    pub fn finish(self, point: Point) -> Result<(), StoreError> {
-        let Some(mut writer) = self.writer else { return Ok(()) };
-        writer.commit(Meta::of(point, &self.sum, self.sessions))?;
-        writer.records().make_durable()
+    /// Errors of the engine or the files.
+    pub fn finish(mut self, point: Point) -> Result<Option<RecordWriter>, StoreError> {
+        let Some(mut writer) = self.writer else { return Ok(None) };
+        self.saved.extend(self.builder.finish());
+        writer.add_run(self.saved);
+        writer.meta = Meta { applied: point.applied, store: point.store, membership: point.membership, ..self.meta };
+        writer.commit()?;
+        Ok(Some(writer))
     }
 }

@@ -4,7 +4,7 @@
 //! Everything else is stored under [`INTERNAL`]. All of these are ordinary records, so the state hash, snapshots and
 //! repair need not know them.
 //! Invariant: only a key's newest version can belong to an open or aborted publish; the one before it is committed. A
-//! version fits into the engine, so applying an entry never reads a value file.
+//! version fits into a table, so applying an entry never reads a value file.
 
 mod apply;
 
@@ -20,10 +20,11 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 pub(super) use self::apply::{Stop, Stored, apply};
-use super::hash::Space;
-use super::record::{Records, head_key};
+use super::sstable::shared_bytes;
+use super::stored::Tables;
+use super::varint;
 use crate::limits::{INLINE_BYTES_MAX, STORED_KEY_BYTES_MAX};
-use crate::store::{StoreError, each_with_prefix};
+use crate::store::StoreError;
 
 /// Prefix of the records that no client sees.
 pub const INTERNAL: &[u8] = b"service/\0";
@@ -34,12 +35,12 @@ const LAST_REMOVED: &[u8] = b"service/\0r";
 const FORMAT: u8 = 1;
 /// Bytes of one part of a [`Blob`].
 pub const PART_BYTES: usize = 60 * 1024;
-/// Longest value inside a [`Version`], in bytes. The numbers of a version need 46 more.
-const VALUE_INLINE_BYTES_MAX: usize = 81;
+/// Longest value inside a [`Version`], in bytes. The numbers of a version need up to 42 more.
+const VALUE_INLINE_BYTES_MAX: usize = 470;
 /// Longest list of keys inside a [`Change`], in bytes.
-const KEYS_INLINE_BYTES_MAX: usize = 1024;
+const KEYS_INLINE_BYTES_MAX: usize = 256;
 
-const _: () = assert!(VALUE_INLINE_BYTES_MAX + 46 <= INLINE_BYTES_MAX);
+const _: () = assert!(VALUE_INLINE_BYTES_MAX + 42 <= INLINE_BYTES_MAX);
 const _: () =
     assert!(KEY_BYTES_MAX + 18 <= STORED_KEY_BYTES_MAX && STORED_KEY_BYTES_MAX + PART_BYTES < RECORD_BYTES_MAX);
 
@@ -72,8 +73,11 @@ pub fn encode(value: &impl Serialize) -> Bytes {
 /// # Errors
 /// [`StoreError::Damaged`].
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, StoreError> {
-    codec::decode::<T, PAYLOAD_BYTES_MAX>("record", FORMAT, bytes)
-        .map_err(|error| StoreError::Damaged { what: "record of a namespace", problem: error.to_string() })
+    codec::decode::<T, PAYLOAD_BYTES_MAX>("record", FORMAT, bytes).map_err(malformed)
+}
+
+fn malformed(problem: impl ToString) -> StoreError {
+    StoreError::Damaged { what: "record of a namespace", problem: problem.to_string() }
 }
 
 /// Bytes that may be too long for one record.
@@ -104,7 +108,7 @@ impl Blob {
 }
 
 /// One version of a key.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Version {
     /// Index of the entry that wrote it: the record's `mod_index` for clients.
     pub written: u64,
@@ -118,6 +122,66 @@ pub struct Version {
     pub value: Option<Blob>,
 }
 
+impl Version {
+    /// Encodes, with numbers of variable length: `written | publish | previous | expires_ms | kind`. The kind is 0 for
+    /// a deletion, 1 before an inline value, and else 1 plus the bytes of a value in parts.
+    pub fn encode(&self) -> Bytes {
+        let (kind, inline) = match &self.value {
+            None => (0, &[][..]),
+            Some(Blob::Inline(value)) => (1, &value[..]),
+            Some(Blob::Parts(bytes)) => (1 + u64::from(*bytes), &[][..]),
+        };
+        let mut out = Vec::with_capacity(16 + inline.len());
+        varint::put(&mut out, [self.written, self.publish, self.previous, self.expires_ms, kind]);
+        out.extend_from_slice(inline);
+        out.into_boxed_slice().into()
+    }
+
+    /// Decodes the bytes of [`Version::encode`].
+    ///
+    /// # Errors
+    /// [`StoreError::Damaged`].
+    pub fn decode(mut bytes: &[u8]) -> Result<Self, StoreError> {
+        let mut number = || varint::take(&mut bytes).ok_or_else(|| malformed("a version is cut short"));
+        let (written, publish, previous, expires_ms) = (number()?, number()?, number()?, number()?);
+        let value = match number()? {
+            0 => None,
+            1 => Some(Blob::Inline(Bytes::copy_from_slice(bytes))),
+            kind => Some(Blob::Parts(u32::try_from(kind - 1).map_err(malformed)?)),
+        };
+        Ok(Self { written, publish, previous, expires_ms, value })
+    }
+}
+
+/// Encodes keys, each as `bytes shared with the key before | bytes of the rest | the rest`.
+pub fn encode_keys(keys: &[Bytes]) -> Bytes {
+    let (mut out, mut last) = (Vec::new(), &[][..]);
+    for key in keys {
+        let shared = shared_bytes(key, last);
+        varint::put(&mut out, [shared as u64, (key.len() - shared) as u64]);
+        out.extend_from_slice(&key[shared..]);
+        last = key;
+    }
+    out.into()
+}
+
+/// Decodes the bytes of [`encode_keys`].
+///
+/// # Errors
+/// [`StoreError::Damaged`].
+pub fn decode_keys(mut bytes: &[u8]) -> Result<Vec<Bytes>, StoreError> {
+    let mut keys = Vec::<Bytes>::new();
+    while !bytes.is_empty() {
+        let mut next = || {
+            let (shared, rest) = (varint::take(&mut bytes)? as usize, varint::take(&mut bytes)? as usize);
+            Some([keys.last().map_or(&[][..], |last| last).get(..shared)?, bytes.split_off(..rest)?].concat())
+        };
+        let key = next().ok_or_else(|| malformed("a list of keys is cut short"))?;
+        keys.push(key.into());
+    }
+    Ok(keys)
+}
+
 /// The effect of one entry on a namespace's records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Change {
@@ -129,7 +193,7 @@ pub struct Change {
     pub cause: Cause,
     /// Number of keys that got a version.
     pub count: u64,
-    /// These keys, relative and in order: an encoded `Vec<Bytes>`.
+    /// These keys, relative and in order: see [`encode_keys`].
     pub keys: Blob,
     /// Its share of [`Status::history_bytes`].
     pub bytes: u64,
@@ -370,16 +434,16 @@ pub struct Namespaces {
 }
 
 impl Namespaces {
-    pub(super) fn load(records: &Records) -> Result<Self, StoreError> {
-        let read = |key: &[u8]| Ok::<_, StoreError>(records.read(Space::Record, key)?.map(|(_, found)| found.value));
+    pub(super) fn load(tables: &Tables) -> Result<Self, StoreError> {
+        let read = |key: &[u8]| Ok::<_, StoreError>(tables.read(key)?.map(|found| found.value));
         let last_removed = read(LAST_REMOVED)?.map(|bytes| decode(&bytes)).transpose()?.unwrap_or_default();
         let mut by_prefix = BTreeMap::new();
-        let statuses = head_key(Space::Record, &[INTERNAL, &[Kind::Status as u8]].concat());
-        each_with_prefix(&*records.engine, &statuses, |key, _| {
+        let statuses = [INTERNAL, &[Kind::Status as u8]].concat();
+        tables.each_with_prefix(&statuses, |key, status| {
             let damaged = || StoreError::Damaged { what: "namespace", problem: key.escape_ascii().to_string() };
             let prefix = Bytes::from([SERVICE_PREFIX, &key[statuses.len()..]].concat());
             let name = namespace::name_of(&prefix).ok_or_else(damaged)?;
-            let status = decode(&read(&key[1..])?.ok_or_else(damaged)?)?;
+            let status = decode(&status)?;
             let mut found = Namespace { settings: Settings::new(&name).into(), name, prefix, status };
             let settings = read(&found.internal(Kind::Settings, &[], b""))?.ok_or_else(damaged)?;
             found.settings = decode::<Settings>(&settings)?.into();

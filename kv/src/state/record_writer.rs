@@ -1,261 +1,339 @@
-//! Writes records to the engine and the value files, and cleans those files. One thread does both, so a value is never
-//! moved while its record is replaced.
+//! Writes a state's files: flushes changes, merges runs, cleans value files, repairs. One thread does all of this, so a
+//! value is never moved while its record is replaced.
 //!
-//! Cleaning: if the files waste too much, the one with the smallest live share is read in steps. Each value that its
-//! record still refers to is appended again, and the record's head gets the new location. If damage keeps
-//! that from reaching all live values, they are found through the heads in the engine instead.
-//! Invariant: every batch contains the live bytes of each file as they are after that batch.
+//! Cleaning: if the value files waste too much, the one with the smallest live share is read in steps. Each value that
+//! its record still refers to is appended again, and a new run has the new locations. If damage keeps that from
+//! reaching all live values, they are found through the tables instead.
+//! Invariant: nothing counts before [`RecordWriter::commit`], which syncs new files, then the manifest, and then removes
+//! the files that it no longer lists.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::fs;
+use cinnabar_runtime::{fs, simulation};
 
-use super::hash::{Digest, Space, digest};
-use super::meta::{META_KEY, Meta};
-use super::record::{Body, Head, Record, Records, head_key};
-use super::values::{Appender, Item, Location, ValueFiles, item_bytes};
-use crate::limits::{BATCH_RECORDS, CHECKED_KEYS, CLEAN_STEP_BYTES, CLEANING_RESERVE_BYTES, INLINE_BYTES_MAX};
-use crate::store::{Batch, Engine, StoreError};
+use super::damage::Damage;
+use super::hash::Sums;
+use super::meta::{Manifest, Meta};
+use super::record::{Entry, Location, Place, Record, Value};
+use super::runs::{self, Layer, Merge, Run, RunBuilder};
+use super::selection::Selection;
+use super::sstable::{HashedKey, Table};
+use super::sstable_file;
+use super::stored::Tables;
+use super::values::{Appender, Item, item_bytes};
+use crate::limits::{CLEAN_STEP_BYTES, CLEANING_RESERVE_BYTES, RUN_BYTES_MIN, SALVAGED_KEYS, TABLE_BYTES};
+use crate::store::{Engine, StoreError};
 
-/// A live value that was appended again, and whose head is not changed yet.
-struct Moved {
-    head_key: Vec<u8>,
-    head: Head,
-    bytes: u32,
-    to: Location,
-}
-
-/// The only writer of an engine and its value files.
+/// The only writer of an engine and its directory.
 #[derive(Debug)]
 pub struct RecordWriter {
-    records: Records,
+    pub(super) engine: Arc<dyn Engine>,
+    pub(super) selection: Selection,
+    pub(super) damage: Arc<Damage>,
+    /// None without a directory.
     pub(super) appender: Option<Appender>,
-    /// The description in the engine.
-    meta: Meta,
-    batch: Batch,
-    /// The next item of the file that is being cleaned.
+    /// Describes the records in `layers`.
+    pub(super) meta: Meta,
+    /// The oldest first. Tables that were made since the last commit may be in memory.
+    pub(super) layers: Vec<Layer>,
+    /// The sums in the engine.
+    saved_sums: Sums,
+    /// Numbers of the files of tables.
+    saved_tables: BTreeSet<u32>,
+    next_table: u32,
+    /// The next item of the value file that is being cleaned.
     cleaning: Option<Location>,
-    /// The damaged file whose values are being moved, and the next key of the engine to examine for it.
+    /// The damaged value file whose values are being moved, and the next key to examine for it.
     salvaging: Option<(u32, Vec<u8>)>,
-    /// Damaged files. Each is removed when its last damaged record is repaired or replaced.
+    /// Damaged value files. Each is removed when its last damaged record is repaired or replaced.
     damaged: BTreeSet<u32>,
 }
 
 impl RecordWriter {
-    /// Opens the records of an engine whose contents are on disk.
+    /// Opens the state that an engine describes, and removes the files that were written after it. A new state gets
+    /// this selection. An engine without a directory stores nothing, so its state is always new.
     ///
     /// # Errors
-    /// Those of [`Meta::load`] and [`ValueFiles::open`].
-    pub fn open(engine: Arc<dyn Engine>) -> Result<Self, StoreError> {
-        let meta = Meta::load(&*engine)?;
-        let files = engine.dir().map(|dir| ValueFiles::open(dir, &meta.files).map(Arc::new)).transpose()?;
-        let appender = files.clone().map(|files| Appender::new(files, meta.files.clone()));
-        let records = Records { engine, files, damage: Arc::default() };
+    /// Errors of the engine or the files; [`StoreError::Damaged`], [`StoreError::Older`] or [`StoreError::Newer`],
+    /// after which nothing was removed.
+    pub fn open(engine: Arc<dyn Engine>, selection: &Selection) -> Result<Self, StoreError> {
+        let Manifest { meta, selection, layers: listed, value_files, .. } = Manifest::load(&*engine)?
+            .unwrap_or_else(|| Manifest { selection: selection.clone(), ..Manifest::default() });
+        let saved_tables: BTreeSet<u32> = listed.iter().flat_map(Layer::tables).map(|file| file.number).collect();
+        let (damage, mut layers, mut appender) = (Arc::default(), Vec::new(), None);
+        if let Some(dir) = engine.dir() {
+            for layer in &listed {
+                layers.push(layer.try_map(|file| sstable_file::open(dir, *file, &damage))?);
+            }
+            // An earlier process may have left the manifest in the kernel's cache.
+            engine.make_durable()?;
+            for number in sstable_file::numbers_in(dir, sstable_file::SUFFIX)? {
+                if !saved_tables.contains(&number) {
+                    fs::remove_file(sstable_file::path(dir, number))?;
+                }
+            }
+            appender = Some(Appender::open(dir, value_files)?);
+        }
         Ok(Self {
-            records,
+            next_table: saved_tables.last().map_or(1, |last| last + 1),
+            saved_sums: meta.sums.clone(),
+            engine,
+            selection,
+            damage,
             appender,
             meta,
-            batch: Batch::new(),
+            layers,
+            saved_tables,
             cleaning: None,
             salvaging: None,
             damaged: BTreeSet::new(),
         })
     }
 
-    /// The records, for readers.
-    pub fn records(&self) -> &Records {
-        &self.records
-    }
-
-    /// The description in the engine.
-    pub fn meta(&self) -> &Meta {
+    pub(super) fn meta(&self) -> &Meta {
         &self.meta
     }
 
-    /// Adds to the next batch the change that replaces a value of `old_length` bytes (0: none) under `key` by `new`. A
-    /// batch may change a key only once.
-    ///
-    /// # Errors
-    /// Errors of the engine or the files.
-    pub fn write(
-        &mut self,
-        space: Space,
-        key: &[u8],
-        new: Option<(&Record, Digest)>,
-        old_length: usize,
-    ) -> Result<(), StoreError> {
-        let head_key = head_key(space, key);
-        if old_length > INLINE_BYTES_MAX
-            && let Some(appender) = &mut self.appender
-            && let Some(old) = self.records.engine.get(&head_key)?
-            // Without a usable head, the old value counts as live from now on: that only wastes space.
-            && let Ok((head, Some(at))) = self.records.head_in(space, key, &old)
+    /// The records, for readers. Long values that were appended since the last commit cannot be read.
+    pub(super) fn tables(&self) -> Arc<Tables> {
+        let files = self.appender.as_ref().map(|appender| appender.files().clone()).unwrap_or_default();
+        Arc::new(Tables { layers: self.layers.clone(), files, damage: self.damage.clone() })
+    }
+
+    /// Puts a long value that is in memory where it belongs; returns the entry for a table.
+    pub(super) fn place<'a>(&mut self, key: &[u8], entry: Entry<'a>) -> Result<Entry<'a>, StoreError> {
+        Ok(match (entry.place(), &mut self.appender) {
+            (Some(Place::Memory(_)), _) if self.selection.leaves_out_value(key) => entry.moved_to(Place::Absent),
+            (Some(Place::Memory(value)), Some(appender)) => {
+                entry.moved_to(Place::File(appender.append(Item { key, value })?))
+            }
+            _ => entry,
+        })
+    }
+
+    /// Counts the stored long value of a key as dead, if it has one. Must be followed by a run that hides it.
+    fn release(&mut self, key: &[u8]) -> Result<(), StoreError> {
+        // If the table is damaged, the value counts as live from now on: that only wastes space.
+        if let Ok(Some(entry)) = runs::get_in_layers(&self.layers, HashedKey::new(key))
+            && let Some((Place::File(at), appender)) = entry.place().zip(self.appender.as_mut())
         {
-            appender.release(at, item_bytes(key, head.length))?;
+            appender.release(at, item_bytes(key, entry.length()))?;
         }
-        let Some((record, digest)) = new else {
-            self.batch.push((head_key, None));
-            return Ok(());
-        };
-        let item = Item { space, key, value: &record.value };
-        let body = match &mut self.appender {
-            Some(appender) if item.value.len() > INLINE_BYTES_MAX => {
-                let at = appender.append(item)?;
-                appender.refer(at, item.bytes());
-                Body::InFile(at)
-            }
-            _ => Body::Inline(item.value),
-        };
-        let stored = Head::of(record, digest).encode(&head_key, body);
-        self.batch.push((head_key, Some(stored)));
         Ok(())
     }
 
-    /// Commits the changes together with the description of the state after them.
-    ///
-    /// # Errors
-    /// Errors of the engine or the files; nothing may be written after one.
-    pub fn commit(&mut self, meta: Meta) -> Result<(), StoreError> {
+    pub(super) fn add_run(&mut self, run: Run) {
+        self.layers.extend((!run.is_empty()).then(|| Layer::of(run)));
+    }
+
+    /// Adds runs from memory, the oldest first, as one run. `replaced`: the keys whose long values they replace.
+    pub(super) fn flush(&mut self, memory: &[Arc<Run>], replaced: Vec<Bytes>, meta: Meta) -> Result<(), StoreError> {
+        BTreeSet::from_iter(replaced).iter().try_for_each(|key| self.release(key))?;
+        let bytes = memory.iter().flat_map(|run| run.iter()).map(|table| table.bytes.len()).sum();
+        let mut run = RunBuilder::with_capacity(bytes);
+        let mut merge = Merge::new(memory.iter().rev().map(|run| (&run[..], &b""[..])))?;
+        while let Some((key, entry)) = merge.next()? {
+            if entry.is_some() || !self.layers.is_empty() {
+                run.push(key, entry.map(|entry| self.place(key, entry)).transpose()?);
+            }
+        }
+        self.add_run(run.finish());
         self.meta = meta;
-        self.commit_keeping(u32::MAX)
-    }
-
-    /// Stores those of these copies whose digest the engine has for their key, and clears their reports.
-    ///
-    /// # Errors
-    /// As [`Self::commit`].
-    pub fn repair(&mut self, copies: &BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
-        let mut repaired = Vec::new();
-        for (key, copy) in copies {
-            let of_copy = digest(Space::Record, key, copy.mod_index, &copy.value);
-            if self.records.has_digest(key, &of_copy) {
-                self.write(Space::Record, key, Some((copy, of_copy)), copy.value.len())?;
-                repaired.push(key);
-            }
-        }
-        if !repaired.is_empty() {
-            self.commit_keeping(u32::MAX)?;
-        }
-        repaired.into_iter().for_each(|key| self.records.damage.note_repaired(key));
         Ok(())
     }
 
-    /// Commits the changes without a description, for an engine that is not used before the next [`Self::commit`].
-    ///
-    /// # Errors
-    /// Errors of the engine.
-    pub fn commit_part(&mut self) -> Result<(), StoreError> {
-        self.records.engine.commit(std::mem::take(&mut self.batch))
+    /// Replaces the long values of keys, each by a copy that has its hash; returns the keys for which that was so.
+    fn rewrite<'k>(&mut self, copies: &'k BTreeMap<Bytes, Bytes>) -> Result<Vec<&'k Bytes>, StoreError> {
+        let (layers, mut run, mut stored) = (self.layers.clone(), RunBuilder::with_capacity(0), Vec::new());
+        for (key, copy) in copies {
+            if let Ok(Some(entry)) = runs::get_in_layers(&layers, HashedKey::new(key))
+                && entry.has_long_value(copy)
+            {
+                self.release(key)?;
+                run.push(key, Some(self.place(key, entry.moved_to(Place::Memory(copy)))?));
+                stored.push(key);
+            }
+        }
+        self.add_run(run.finish());
+        Ok(stored)
     }
 
-    fn commit_keeping(&mut self, keep: u32) -> Result<(), StoreError> {
-        let mut commit = |files| {
-            self.meta.files = files;
-            self.batch.push((META_KEY.to_vec(), Some(self.meta.encode())));
-            self.records.engine.commit(std::mem::take(&mut self.batch))
-        };
-        match &mut self.appender {
-            Some(appender) => appender.commit(keep, commit),
-            None => commit(Default::default()),
+    /// Stores those of these copies whose hash the tables have for their key; returns their keys.
+    pub(super) fn repair(&mut self, copies: BTreeMap<Bytes, Record>) -> Result<Vec<Bytes>, StoreError> {
+        let copies = copies.into_iter().map(|(key, copy)| (key, copy.value)).collect();
+        Ok(self.rewrite(&copies)?.into_iter().cloned().collect())
+    }
+
+    /// Repairs the tables that were reported as damaged, as far as their parity allows.
+    pub(super) fn repair_tables(&mut self) -> Result<(), StoreError> {
+        let Some(dir) = self.engine.dir() else { return Ok(()) };
+        for number in self.damage.tables() {
+            let tables = self.layers.iter_mut().flat_map(|layer| layer.inputs.iter_mut().chain([&mut layer.run]));
+            let mut files = tables.flatten().filter_map(|table| Some((table.file()?, table)));
+            let Some((file, table)) = files.find(|(file, _)| file.number == number) else {
+                self.damage.clear_table(number, false);
+                continue;
+            };
+            match sstable_file::repair(dir, file).and_then(|()| sstable_file::open(dir, file, &self.damage)) {
+                Ok(repaired) => {
+                    *table = repaired;
+                    self.damage.clear_table(number, true);
+                }
+                Err(error) if error.is_damage() => self.damage.give_up(&error),
+                // The disk may be full; there is another attempt.
+                Err(error) => tracing::warn!(%error, number, "cannot replace a damaged table"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Has the disk room for this many bytes?
+    fn has_room(&self, bytes: u64) -> bool {
+        self.engine.dir().is_none_or(|dir| fs::free_bytes(dir).is_ok_and(|free| free >= bytes))
+    }
+
+    /// Begins a merge of the newest runs if one is due. None reaches past another merge, or a damaged table.
+    fn plan_merge(&mut self, is_calm: bool, is_damaged: impl Fn(&Layer) -> bool) {
+        let free = self.layers.iter().rev().take_while(|layer| layer.inputs.is_empty() && !is_damaged(layer));
+        let least = if simulation::is_on() { 0 } else { RUN_BYTES_MIN };
+        let sizes: Vec<usize> = free.map(|layer| runs::size(&layer.run).max(least)).collect();
+        let entries: u64 = self.layers.iter().flat_map(Layer::tables).map(|table| u64::from(table.index.entries)).sum();
+        // Replaced and deleted records take more than a quarter of the entries.
+        let is_wasteful =
+            sizes.len() == self.layers.len() && 3 * entries > 4 * (self.meta.records + self.meta.sessions);
+        let due = if is_wasteful { sizes.len() } else { runs::due(sizes.into_iter(), is_calm) };
+        if due > 1 {
+            let inputs = self.layers.split_off(self.layers.len() - due).into_iter().rev().map(|layer| layer.run);
+            self.layers.push(Layer { inputs: inputs.collect(), ..Layer::of(Run::new()) });
         }
     }
 
-    /// The place at which cleaning continues or begins; none if it is not needed, or if the disk has no room for it.
-    fn to_clean(&self) -> Option<Location> {
-        let appender = self.appender.as_ref()?;
-        let begin =
-            || Some(Location { file: appender.most_wasteful(|file| !self.damaged.contains(&file))?, offset: 0 });
-        let at = self.cleaning.filter(|at| appender.usage(at.file).is_some()).or_else(begin)?;
-        self.has_room_for(at.file).then_some(at)
+    /// Does one step of the newest merge; returns whether there was anything to do.
+    pub(super) fn merge(&mut self, is_calm: bool) -> bool {
+        let damaged = self.damage.tables();
+        let is_damaged =
+            |layer: &Layer| layer.tables().any(|table| table.file().is_some_and(|file| damaged.contains(&file.number)));
+        self.plan_merge(is_calm, is_damaged);
+        let merging = self.layers.iter().rposition(|layer| !layer.inputs.is_empty() && !is_damaged(layer));
+        let Some(n) = merging else { return false };
+        let bytes = self.layers[n].inputs.iter().map(|run| runs::size(run)).sum::<usize>().min(TABLE_BYTES);
+        // A damaged table was reported; the merge continues after its repair.
+        let is_done = self.has_room(3 * bytes as u64) && self.layers[n].merge_step(n == 0).is_ok();
+        self.layers.retain(|layer| layer.tables().next().is_some());
+        is_done
+    }
+
+    /// The table in a file; the same one if it has a file, or if there is no directory.
+    pub(super) fn save(&mut self, table: &Arc<Table>) -> Result<Arc<Table>, StoreError> {
+        let Some(dir) = self.engine.dir().filter(|_| table.file.is_none()) else { return Ok(table.clone()) };
+        while self.saved_tables.contains(&self.next_table) {
+            self.next_table = self.next_table.wrapping_add(1);
+        }
+        self.saved_tables.insert(self.next_table);
+        let saved = sstable_file::save(dir, self.next_table, table, &self.damage)?;
+        self.next_table = self.next_table.wrapping_add(1);
+        Ok(saved)
+    }
+
+    /// Returns once the state is on disk. Nothing may be written after an error.
+    pub(super) fn commit(&mut self) -> Result<(), StoreError> {
+        let engine = self.engine.clone();
+        let Some((dir, appender)) = engine.dir().zip(self.appender.as_mut()) else { return Ok(()) };
+        let (value_files, mut unused) = appender.seal()?;
+        let mut layers = Vec::new();
+        for n in 0..self.layers.len() {
+            self.layers[n] = self.layers[n].clone().try_map(|table| self.save(table))?;
+            layers.push(self.layers[n].try_map(|table| Ok::<_, StoreError>(table.file().expect("just saved")))?);
+        }
+        if !simulation::is_planted("table-name-not-synced") {
+            fs::sync_dir(dir)?;
+        }
+        let listed = layers.iter().flat_map(Layer::tables).map(|file| file.number).collect();
+        let (state_hash, selection) = (self.meta.point().state_hash, self.selection.clone());
+        let manifest = Manifest { meta: self.meta.clone(), state_hash, selection, layers, value_files };
+        engine.commit(manifest.batch(&self.saved_sums)?)?;
+        engine.make_durable()?;
+        self.saved_sums = manifest.meta.sums;
+        unused.extend(self.saved_tables.difference(&listed).map(|number| sstable_file::path(dir, *number)));
+        self.saved_tables = listed;
+        unused.iter().try_for_each(|path| remove(path))
     }
 
     /// Has the disk room for the live values of this file?
     fn has_room_for(&self, file: u32) -> bool {
         let usage = self.appender.as_ref().and_then(|appender| appender.usage(file)).unwrap_or_default();
-        let needed = u64::from(usage.live) + CLEANING_RESERVE_BYTES;
-        // An error: the state was replaced, and its directory removed.
-        self.records.engine.dir().is_some_and(|dir| fs::free_bytes(dir).is_ok_and(|free| free >= needed))
+        self.has_room(u64::from(usage.live) + CLEANING_RESERVE_BYTES)
     }
 
-    /// Cleans up to [`CLEAN_STEP_BYTES`] of one file; returns whether there was anything to do.
-    ///
-    /// # Errors
-    /// As [`Self::commit`]. A damaged file is no error: its intact values are moved, and the others reported.
-    pub fn clean(&mut self) -> Result<bool, StoreError> {
+    /// Cleans up to [`CLEAN_STEP_BYTES`] of one value file; returns whether there was anything to do. A damaged file is
+    /// no error: its intact values are moved, and the others reported.
+    pub(super) fn clean(&mut self) -> Result<bool, StoreError> {
+        let Some(appender) = self.appender.as_ref().filter(|_| self.damage.tables().is_empty()) else {
+            return Ok(false);
+        };
         if let Some((file, from)) = self.salvaging.clone() {
-            return if self.has_room_for(file) { self.salvage(file, &from).map(|()| true) } else { Ok(false) };
+            return if self.has_room_for(file) { self.salvage(file, &from) } else { Ok(false) };
         }
-        let Some(from) = self.to_clean() else { return Ok(false) };
-        let (moved, next) = self.copy_live(from)?;
-        for part in moved.chunks(BATCH_RECORDS) {
-            let appender = self.appender.as_mut().expect("there are files");
-            for Moved { head_key, head, bytes, to } in part {
-                appender.release(from, *bytes)?;
-                appender.refer(*to, *bytes);
-                self.batch.push((head_key.clone(), Some(head.encode(head_key, Body::InFile(*to)))));
+        let begin =
+            || Some(Location { file: appender.most_wasteful(|file| !self.damaged.contains(&file))?, offset: 0 });
+        let from = self.cleaning.filter(|at| appender.usage(at.file).is_some()).or_else(begin);
+        let Some(from) = from.filter(|at| self.has_room_for(at.file)) else { return Ok(false) };
+        let (bytes, path) = (appender.usage(from.file).unwrap_or_default().bytes, appender.files().path(from.file));
+        // An unreadable sector is damage, too. As an error, it would end every process that opens this state.
+        let step = appender.files().read(from, (bytes - from.offset).min(CLEAN_STEP_BYTES));
+        let step = Bytes::from(step.ok().flatten().unwrap_or_default());
+        let (mut rest, mut at, mut live) = (&step[..], from, BTreeMap::new());
+        while let Some(item) = Item::parse(rest) {
+            let Ok(entry) = runs::get_in_layers(&self.layers, HashedKey::new(item.key)) else { return Ok(false) };
+            if entry.and_then(|entry| entry.place()) == Some(Place::File(at)) {
+                live.insert(step.slice_ref(item.key), step.slice_ref(item.value));
             }
-            // The values of the later parts are not live yet.
-            self.commit_keeping(part[0].to.file)?;
+            rest = &rest[item.bytes() as usize..];
+            at.offset += item.bytes();
         }
-        let appender = self.appender.as_ref().expect("there are files");
+        self.rewrite(&live)?;
         self.cleaning = None;
-        match appender.usage(from.file) {
-            // Frees the file's space before the next file needs some.
-            None => {
-                self.records.make_durable()?;
-                tracing::debug!(file = from.file, "value file cleaned");
-            }
-            Some(usage) if usage.live == 0 => self.commit_keeping(u32::MAX)?,
-            Some(usage) if next != from && next.offset < usage.bytes => self.cleaning = Some(next),
-            Some(_) => {
-                let path = appender.files().path(from.file);
-                tracing::error!(path = %path.display(), "a value file is damaged: moving its intact values");
-                self.salvaging = Some((from.file, Vec::new()));
-                self.damaged.insert(from.file);
-            }
+        if self.appender.as_ref().and_then(|appender| appender.usage(from.file)).is_none_or(|usage| usage.live == 0) {
+            tracing::debug!(file = from.file, "value file cleaned");
+        } else if at != from && at.offset < bytes {
+            self.cleaning = Some(at);
+        } else {
+            tracing::error!(path = %path.display(), "a value file is damaged: moving its intact values");
+            self.salvaging = Some((from.file, Vec::new()));
+            self.damaged.insert(from.file);
         }
         Ok(true)
     }
 
-    /// Moves the values of some records, from the engine's key `from` on, out of a damaged file.
-    fn salvage(&mut self, file: u32, from: &[u8]) -> Result<(), StoreError> {
-        // The scrub reports a page of the engine that cannot be read.
-        let page = self.records.engine.range(b"", from, CHECKED_KEYS).unwrap_or_default();
-        self.salvaging = page.last().map(|(last, _)| (file, [&last[..], &[0][..]].concat()));
-        for (stored_key, stored) in &page {
-            if let Some((first, key)) = stored_key.split_first()
-                && let Some(space) = [Space::Record, Space::Session].into_iter().find(|space| *space as u8 == *first)
-                && let Ok((_, Some(at))) = self.records.head_in(space, key, stored)
-                && at.file == file
-                && let Ok(Some((head, record))) = self.records.complete(space, key, Some(stored.clone()))
-            {
-                self.write(space, key, Some((&record, head.digest)), head.length)?;
+    /// Moves the values of some records, from the key `from` on, out of a damaged file.
+    fn salvage(&mut self, file: u32, from: &[u8]) -> Result<bool, StoreError> {
+        let (tables, mut intact) = (self.tables(), BTreeMap::new());
+        let mut collect = || {
+            let (mut merge, mut keys, mut bytes) = (Merge::new(runs::sources(&tables.layers, from))?, 0, 0);
+            while let Some((key, entry)) = merge.next()? {
+                if keys >= SALVAGED_KEYS || bytes >= CLEAN_STEP_BYTES {
+                    return Ok(Some(key.to_vec()));
+                }
+                keys += 1;
+                if let Some(entry @ Entry { value: Value::Long { place: Place::File(at), length, .. }, .. }) = entry
+                    && at.file == file
+                    && let Ok(value) = tables.value(key, entry)
+                {
+                    bytes += length;
+                    intact.insert(Bytes::copy_from_slice(key), value);
+                }
             }
-        }
-        if self.batch.is_empty() { Ok(()) } else { self.commit_keeping(u32::MAX) }
+            Ok::<_, StoreError>(None)
+        };
+        let Ok(next) = collect() else { return Ok(false) };
+        self.salvaging = next.map(|next| (file, next));
+        self.rewrite(&intact).map(|_| true)
     }
+}
 
-    /// Appends the live values of one step again; returns them, and the location after the last complete item.
-    fn copy_live(&mut self, mut at: Location) -> Result<(Vec<Moved>, Location), StoreError> {
-        let appender = self.appender.as_mut().expect("there are files");
-        let left = appender.usage(at.file).unwrap_or_default().bytes - at.offset;
-        // An unreadable sector is damage, too. As an error, it would end every process that opens this state.
-        let step = appender.files().read(at, left.min(CLEAN_STEP_BYTES)).ok().flatten().unwrap_or_default();
-        let (mut rest, mut moved) = (&step[..], Vec::new());
-        while let Some(item) = Item::parse(rest) {
-            let (head_key, bytes) = (head_key(item.space, item.key), item.bytes());
-            if let Some(stored) = self.records.engine.get(&head_key)?
-                && let Ok((head, body)) = Head::parse(&head_key, &stored)
-                && body == Body::InFile(at)
-                && head.matches(item)
-            {
-                moved.push(Moved { head_key, head, bytes, to: appender.append(item)? });
-            }
-            rest = &rest[bytes as usize..];
-            at.offset += bytes;
-        }
-        Ok((moved, at))
-    }
+fn remove(path: &Path) -> Result<(), StoreError> {
+    Ok(crate::files::unless_missing(fs::remove_file(path))?)
 }

@@ -1,89 +1,90 @@
 //! Search for damaged records in a state, and their repair. All of this blocks.
 //!
-//! Invariant: a repair stores only the bytes whose digest this node's engine already has. So it changes neither a
-//! `mod_index` nor the state hash, whatever the source of the bytes is.
+//! Invariant: a repair stores only bytes whose hash this node's tables or manifest already have. So it changes neither
+//! a `mod_index` nor the state hash, whatever the source of the bytes is.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::State;
 use super::damage::Damage;
-use super::hash::Space;
-use super::record::{Record, head_key};
-use crate::limits::{CHECKED_KEYS, DAMAGED_KEYS_MAX};
+use super::record::{Place, Record, Value};
+use super::runs::Layer;
+use super::{State, sstable_file};
+use crate::limits::{DAMAGED_KEYS_MAX, REPAIR_RECORDS};
 use crate::store::StoreError;
 
 impl State {
-    /// The damaged records that were found.
+    /// The damage that was found.
     pub fn damage(&self) -> &Damage {
-        &self.records.damage
+        &self.damage
     }
 
-    /// Replaces stored records by those of these copies that have the stored digest, and ignores the others. Returns
-    /// when the engine has them.
+    /// Replaces long values by those of these copies that have the stored hash, and ignores the others. Returns when
+    /// they are on disk.
     ///
     /// # Errors
     /// The flusher's error; the process must then end.
     pub fn repair(&self, copies: BTreeMap<Bytes, Record>) -> Result<(), StoreError> {
-        self.flusher.repair(copies)
+        if copies.is_empty() { Ok(()) } else { self.flusher.repair(copies) }
     }
 
-    /// Clears the reports of these keys if they were overwritten or deleted. Repairs the others from the read cache, or
-    /// by correcting a single bit in the engine, where that is possible.
+    /// Repairs tables from their parity, and long values from the cache. Clears the reports of keys that were
+    /// overwritten or deleted.
     ///
     /// # Errors
     /// As [`State::repair`].
-    pub fn repair_locally(&self, keys: &[Bytes]) -> Result<(), StoreError> {
-        let mut copies = BTreeMap::new();
-        for key in keys {
-            if self.records.read(Space::Record, key).is_ok() {
-                self.damage().clear(key);
-                continue;
-            }
-            let cached = self.cache.peek(&key[..]).flatten().map(|cached| cached.record);
-            if let Some(record) = cached.or_else(|| self.records.corrected(key)) {
-                copies.insert(key.clone(), record);
-            }
+    pub fn repair_locally(&self) -> Result<(), StoreError> {
+        if !self.damage.tables().is_empty() {
+            self.flusher.repair(BTreeMap::new())?;
         }
-        self.repair(copies)
+        for keys in self.damage.keys().chunks(REPAIR_RECORDS) {
+            let (snapshot, mut copies) = (self.snapshot(), BTreeMap::new());
+            for key in keys {
+                let Ok(entry) = snapshot.entry(key) else { continue };
+                match entry.filter(|entry| snapshot.value(key, *entry).is_err()) {
+                    None => self.damage.clear(key),
+                    Some(entry) => {
+                        let Value::Long { hash, .. } = entry.value else { continue };
+                        let copy = self.cache.peek(hash).map(|value| Record { mod_index: entry.mod_index, value });
+                        copies.extend(copy.map(|copy| (key.clone(), copy)));
+                    }
+                }
+            }
+            self.repair(copies)?;
+        }
+        Ok(())
     }
 
-    /// Has the engine lost the digest of a damaged record? No copy of that record can be verified then.
-    pub fn has_lost_digest(&self) -> bool {
-        let is_lost = |key: &Bytes| self.records.head(Space::Record, key).is_err_and(|error| error.is_damage());
-        self.damage().is_in_engine() || self.damage().keys().iter().any(is_lost)
-    }
-
-    /// Checks the stored records from the key `from` on, until it has read `bytes_max`; no scan stays open. Returns the
-    /// number of checked records, and the key to continue from unless the end was reached.
+    /// Checks the stored records from the key `from` on, until it has read `bytes_max`, and the files of the tables that
+    /// end among them. Returns the number of checked records, and the key to continue from unless the end was reached.
     ///
     /// # Errors
-    /// Errors of the engine.
+    /// [`StoreError::Damaged`] for a table, which was reported.
     pub fn scrub(&self, from: &[u8], bytes_max: u64) -> Result<(u64, Option<Vec<u8>>), StoreError> {
-        let (mut next, mut records, mut bytes) = (from.to_vec(), 0, 0);
-        loop {
-            let page = self.records.engine.range(&[Space::Record as u8], &head_key(Space::Record, &next), CHECKED_KEYS);
-            let page = page.inspect_err(|error| {
-                if error.is_damage() {
-                    self.damage().report_engine(error);
-                }
-            })?;
-            if page.is_empty() {
-                return Ok((records, None));
+        let (snapshot, mut next, mut records, mut bytes) = (self.snapshot(), None, 0, 0);
+        snapshot.each(b"", from, |key, entry| {
+            // Damage that cannot be reported now must not be passed.
+            if bytes >= bytes_max || entry.place().is_some() && self.damage.count() >= DAMAGED_KEYS_MAX {
+                next = Some(key.to_vec());
+                return Ok::<_, StoreError>(false);
             }
-            for (stored_key, stored) in page {
-                // Damage that cannot be reported now must not be passed.
-                if bytes >= bytes_max || self.damage().count() >= DAMAGED_KEYS_MAX {
-                    return Ok((records, Some(next)));
-                }
-                let key = &stored_key[1..];
-                let stored_bytes = stored.len();
-                let read = self.records.complete(Space::Record, key, Some(stored)).ok().flatten();
-                bytes += (key.len() + read.map_or(0, |(head, _)| head.length).max(stored_bytes)) as u64;
-                records += 1;
-                next = [key, &[0][..]].concat();
+            if let Some(Place::File(_)) = entry.place() {
+                let _ = snapshot.value(key, entry);
+            }
+            (records, bytes) = (records + 1, bytes + (key.len() + entry.length()) as u64);
+            Ok(true)
+        })?;
+        let is_passed = |last: &[u8]| last >= from && next.as_deref().is_none_or(|next| last < next);
+        for table in snapshot.tables.layers.iter().flat_map(Layer::tables) {
+            // A file that cannot be opened was merged in the meantime.
+            if let Some((dir, file)) = self.engine.dir().zip(table.file())
+                && is_passed(&table.index.last_key)
+                && let Err(error @ StoreError::Damaged { .. }) = sstable_file::check(dir, file)
+            {
+                self.damage.report_table(file.number, &error);
             }
         }
+        Ok((records, next))
     }
 }

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use cinnabar_runtime::NodeName;
 use serde::{Deserialize, Serialize};
 
-use super::hash::{CORE, SESSIONS};
+use super::hash::{CORE, SESSIONS, partition_of};
 
 /// The namespaces that a node keeps. The default is everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,5 +42,20 @@ impl Selection {
     /// Is the node's hash of this partition exact? Sessions contain the results of writes to all namespaces.
     pub fn verifies(&self, partition: &[u8]) -> bool {
         self.kept.is_none() || partition == CORE || (partition != SESSIONS && self.keeps(partition))
+    }
+
+    /// Does the node store the record with this stored key? It needs the sessions, and the status of every namespace,
+    /// to apply entries.
+    pub fn stores(&self, key: &[u8]) -> bool {
+        let partition = partition_of(key);
+        self.verifies(partition) || partition == SESSIONS || key.starts_with(b"service/\0n")
+    }
+
+    /// Does the node leave out the long value under this stored key? Lists of changed keys are parts without a key:
+    /// watches need them, so they are stored.
+    pub fn leaves_out_value(&self, key: &[u8]) -> bool {
+        let Some(named) = key.strip_prefix(b"service/\0v") else { return false };
+        let name = partition_of(key);
+        self.caches(name) && named.len() > name.len() + "/".len() + size_of::<u64>() + size_of::<u8>()
     }
 }

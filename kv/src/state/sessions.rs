@@ -18,7 +18,7 @@ use cinnabar_runtime::Identity;
 use serde::{Deserialize, Serialize};
 
 use super::Outcome;
-use super::hash::{Digest, Space, digest};
+use super::hash::SESSION_PREFIX;
 use super::record::Record;
 
 const FORMAT: u8 = 1;
@@ -77,37 +77,18 @@ impl Session {
     }
 }
 
-/// Digest and length of a session as stored.
-pub type Stored = (Digest, usize);
-
-#[derive(Debug, Clone, Default)]
-struct Slot {
-    session: Session,
-    stored: Option<Stored>,
-}
-
-/// A session that changed since the last call of [`Sessions::settle`].
-pub struct Changed {
-    /// The client.
-    pub client: ClientId,
-    /// Digest and length of what was stored before.
-    pub old: Option<Stored>,
-    /// The new content: the record, and its digest; none to remove the client's session.
-    pub new: Option<(Record, Digest)>,
-}
-
 /// All sessions, by client and by age.
 #[derive(Debug, Clone, Default)]
 pub struct Sessions {
-    by_client: HashMap<ClientId, Slot>,
+    by_client: HashMap<ClientId, Session>,
     by_age: BTreeSet<(u64, ClientId)>,
-    changed: BTreeMap<ClientId, Option<Stored>>,
+    changed: BTreeSet<ClientId>,
 }
 
 impl Sessions {
     /// A client's session.
     pub fn get(&self, client: &ClientId) -> Option<&Session> {
-        self.by_client.get(client).map(|slot| &slot.session)
+        self.by_client.get(client)
     }
 
     /// Number of clients.
@@ -116,46 +97,31 @@ impl Sessions {
     }
 
     /// Adds a session that was read from the store.
-    pub fn load(&mut self, client: ClientId, session: Session, stored: Stored) {
+    pub fn load(&mut self, client: ClientId, session: Session) {
         self.by_age.insert((session.last_index, client));
-        self.by_client.insert(client, Slot { session, stored: Some(stored) });
+        self.by_client.insert(client, session);
     }
 
     /// Stores an answer, and removes the session of the client that wrote longest ago if there are too many.
     pub fn answer(&mut self, client: ClientId, index: u64, sequence: u64, answered_below: u64, outcome: Outcome) {
-        let slot = self.by_client.entry(client).or_default();
-        self.changed.entry(client).or_insert(slot.stored);
-        self.by_age.remove(&(slot.session.last_index, client));
-        slot.session.answer(index, sequence, answered_below, outcome);
+        let session = self.by_client.entry(client).or_default();
+        self.changed.insert(client);
+        self.by_age.remove(&(session.last_index, client));
+        session.answer(index, sequence, answered_below, outcome);
         self.by_age.insert((index, client));
         if self.by_client.len() > SESSIONS_MAX
             && let Some((_, oldest)) = self.by_age.pop_first()
-            && let Some(slot) = self.by_client.remove(&oldest)
         {
-            self.changed.entry(oldest).or_insert(slot.stored);
+            self.by_client.remove(&oldest);
+            self.changed.insert(oldest);
         }
     }
 
-    /// Every session as a record, by client.
-    pub fn records(&self) -> Vec<(ClientId, Record)> {
-        let mut records: Vec<_> =
-            self.by_client.iter().map(|(client, slot)| (*client, slot.session.record())).collect();
-        records.sort_unstable_by_key(|(client, _)| *client);
-        records
-    }
-
-    /// Returns every session that changed since the last call, by client.
-    pub fn settle(&mut self) -> Vec<Changed> {
-        let changed = std::mem::take(&mut self.changed);
-        let settle = |(client, old): (ClientId, Option<Stored>)| {
-            let new = self.by_client.get_mut(&client).map(|slot| {
-                let record = slot.session.record();
-                let digest = digest(Space::Session, &client.0, record.mod_index, &record.value);
-                slot.stored = Some((digest, record.value.len()));
-                (record, digest)
-            });
-            Changed { client, old, new }
+    /// Returns the stored key of every session that changed since the last call, and its record unless it was removed.
+    pub fn settle(&mut self) -> impl Iterator<Item = (Bytes, Option<Record>)> {
+        let stored = |client: ClientId| {
+            ([SESSION_PREFIX, &client.0].concat().into(), self.by_client.get(&client).map(Session::record))
         };
-        changed.into_iter().map(settle).collect()
+        std::mem::take(&mut self.changed).into_iter().map(stored)
     }
 }

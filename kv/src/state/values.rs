@@ -1,22 +1,21 @@
-//! Value files: append-only files next to the engine, with the values that are too long to be stored in it.
+//! Value files: append-only files with the values that are too long for a table, so that merges do not copy them.
 //!
-//! Item: `space u8 | key length u16 | value length u32 | key | value`, little-endian. Items have no checksum: a value
-//! is checked against the digest in its record's head. Only cleaning reads the keys.
-//! Invariant: a value is on disk before the engine gets its location, and a file is removed only after an engine state
-//! without it is on disk. So any state that the engine has after a power cut finds all its values.
+//! Item: `key length u16 | value length u32 | key | value`, little-endian. Items have no checksum: a value is checked
+//! against the hash in its table entry. Only cleaning reads the keys.
+//! Invariant: a value is on disk before a manifest refers to it, and a file is removed only after a manifest without it
+//! is on disk. A reader of an older state keeps its files open.
 
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use cinnabar_runtime::fs::{self, File, Mode, sync_dir};
+use cinnabar_runtime::fs::{self, File, Mode};
 use cinnabar_runtime::simulation;
-use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 
-use super::hash::Space;
-use crate::files::unless_missing;
+use super::record::Location;
+use super::sstable_file::numbers_in;
 use crate::limits::{
     SIMULATED_VALUE_FILE_BYTES, VALUE_BUFFER_BYTES, VALUE_FILE_BYTES_MAX, VALUE_FILE_BYTES_MIN, VALUE_FILE_PART,
     VALUE_FILES_MAX, WASTE_FILES, WASTE_PERCENT_MAX,
@@ -24,16 +23,7 @@ use crate::limits::{
 use crate::store::StoreError;
 
 const SUFFIX: &str = ".values";
-const ITEM_HEADER_BYTES: usize = 7;
-
-/// Position of an item.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Location {
-    /// Number of the file.
-    pub file: u32,
-    /// Offset of the item's header.
-    pub offset: u32,
-}
+const ITEM_HEADER_BYTES: usize = 6;
 
 /// Size of one file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -45,13 +35,11 @@ pub struct Usage {
 }
 
 /// The files of a state, by number. New values go to the last one.
-pub type Table = BTreeMap<u32, Usage>;
+pub type Usages = BTreeMap<u32, Usage>;
 
 /// A value and the key that it was written for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Item<'a> {
-    /// Kind of the record.
-    pub space: Space,
     /// Key of the record.
     pub key: &'a [u8],
     /// The value.
@@ -61,11 +49,10 @@ pub struct Item<'a> {
 impl<'a> Item<'a> {
     /// Reads the item at the start of `bytes`; none if there is no complete one.
     pub fn parse(bytes: &'a [u8]) -> Option<Self> {
-        let (&[space, k0, k1, v0, v1, v2, v3], rest) = bytes.split_first_chunk::<ITEM_HEADER_BYTES>()?;
-        let space = [Space::Record, Space::Session].into_iter().find(|known| *known as u8 == space)?;
+        let (&[k0, k1, v0, v1, v2, v3], rest) = bytes.split_first_chunk::<ITEM_HEADER_BYTES>()?;
         let (key, rest) = rest.split_at_checked(u16::from_le_bytes([k0, k1]).into())?;
         let value = rest.get(..u32::from_le_bytes([v0, v1, v2, v3]) as usize)?;
-        Some(Self { space, key, value })
+        Some(Self { key, value })
     }
 
     /// Bytes that it takes in a file.
@@ -83,95 +70,38 @@ fn damaged(problem: String) -> StoreError {
     StoreError::Damaged { what: "value file", problem }
 }
 
-/// The open files. Shared by the readers and the one [`Appender`].
-#[derive(Debug)]
+/// The open files of one state.
+#[derive(Debug, Clone, Default)]
 pub struct ValueFiles {
     dir: PathBuf,
-    open: RwLock<BTreeMap<u32, Arc<File>>>,
-    /// Files that the engine's newest state does not use; its state on disk may still use them.
-    unused: Mutex<Vec<u32>>,
-    /// Has a sync of the engine failed? Locked during each: the kernel reports an error to only one of two syncs.
-    has_failed: Mutex<bool>,
+    open: BTreeMap<u32, Arc<File>>,
 }
 
 impl ValueFiles {
-    /// Opens the files of a table that is on disk, and removes everything that was written after it.
-    ///
-    /// # Errors
-    /// I/O errors; [`StoreError::Damaged`] if a file is missing or too short. Nothing is removed then.
-    pub fn open(dir: &Path, table: &Table) -> Result<Self, StoreError> {
-        let files =
-            Self { dir: dir.to_owned(), open: RwLock::default(), unused: Mutex::default(), has_failed: false.into() };
-        for (number, usage) in table {
-            let path = files.path(*number);
-            let file = File::open_as(&path, Mode::Edit).map_err(|error| match error.kind() {
-                io::ErrorKind::NotFound => damaged(format!("{} is missing", path.display())),
-                _ => error.into(),
-            })?;
-            let (length, expected) = (file.length()?, usage.bytes.into());
-            if length < expected {
-                return Err(damaged(format!("{} has {length} bytes, {expected} expected", path.display())));
-            }
-            files.open.write().insert(*number, Arc::new(file));
-        }
-        if let Some((number, usage)) = table.last_key_value() {
-            files.open.read()[number].set_len(usage.bytes.into())?;
-        }
-        let number = |name: &std::ffi::OsString| name.to_str()?.strip_suffix(SUFFIX)?.parse().ok();
-        let found: Vec<u32> = fs::list(dir)?.iter().filter_map(number).collect();
-        files.remove(found.into_iter().filter(|number| !table.contains_key(number)))?;
-        Ok(files)
-    }
-
     /// Path of a file.
     pub fn path(&self, number: u32) -> PathBuf {
         self.dir.join(format!("{number:010}{SUFFIX}"))
     }
 
-    /// Reads bytes of a file; none if the file was removed or ends before them.
+    /// Reads bytes of a file; none if there is no such file, or if it ends before them.
     ///
     /// # Errors
     /// I/O errors.
     pub fn read(&self, at: Location, length: u32) -> io::Result<Option<Vec<u8>>> {
-        let Some(file) = self.open.read().get(&at.file).cloned() else { return Ok(None) };
+        let Some(file) = self.open.get(&at.file) else { return Ok(None) };
         let mut bytes = vec![0; length as usize];
         match file.read_exact_at(&mut bytes, at.offset.into()) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(None),
             read => read.map(|()| Some(bytes)),
         }
     }
-
-    /// Runs `sync`, which writes the engine to the disk, and then removes the files that were unused before it.
-    ///
-    /// # Errors
-    /// The error of `sync`, or of an earlier one; I/O errors.
-    pub fn remove_unused(&self, sync: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
-        let mut has_failed = self.has_failed.lock();
-        if *has_failed {
-            return Err(io::Error::other("an earlier sync of the state failed").into());
-        }
-        let unused = std::mem::take(&mut *self.unused.lock());
-        sync().inspect_err(|_| *has_failed = true)?;
-        drop(has_failed);
-        Ok(self.remove(unused)?)
-    }
-
-    fn remove(&self, numbers: impl IntoIterator<Item = u32>) -> io::Result<()> {
-        for number in numbers {
-            // Closed after the lock is released: closing frees the file's blocks, and readers must not wait for that.
-            let _file = self.open.write().remove(&number);
-            // The directory of a replaced state is removed as a whole.
-            unless_missing(fs::remove_file(self.path(number)))?;
-        }
-        Ok(())
-    }
 }
 
 /// Appends values to the last file, and counts the live bytes of all files.
 #[derive(Debug)]
 pub struct Appender {
-    files: Arc<ValueFiles>,
-    table: Table,
+    files: ValueFiles,
+    table: Usages,
     /// The end of the last file, not written yet.
     buffer: Vec<u8>,
     is_synced: bool,
@@ -180,14 +110,34 @@ pub struct Appender {
 }
 
 impl Appender {
-    /// Continues after the files of a table.
-    pub fn new(files: Arc<ValueFiles>, table: Table) -> Self {
+    /// Opens the files of a manifest that is on disk, and removes everything that was written after it. A file that is
+    /// missing or too short gets zeros in place of its lost bytes: reads then report its records for repair.
+    ///
+    /// # Errors
+    /// I/O errors.
+    pub fn open(dir: &Path, table: Usages) -> io::Result<Self> {
+        let mut files = ValueFiles { dir: dir.to_owned(), open: BTreeMap::new() };
+        for (number, usage) in &table {
+            let path = files.path(*number);
+            let file = File::open_as(&path, Mode::EditOrNew)?;
+            let (length, expected) = (file.length()?, u64::from(usage.bytes));
+            if length < expected {
+                tracing::error!(path = %path.display(), length, expected, "a value file has lost its end");
+            }
+            if length != expected {
+                file.set_len(expected)?;
+            }
+            files.open.insert(*number, Arc::new(file));
+        }
+        for number in numbers_in(dir, SUFFIX)?.into_iter().filter(|number| !table.contains_key(number)) {
+            fs::remove_file(files.path(number))?;
+        }
         let file_bytes_min = if simulation::is_on() { SIMULATED_VALUE_FILE_BYTES } else { VALUE_FILE_BYTES_MIN };
-        Self { files, table, buffer: Vec::new(), is_synced: true, file_bytes_min }
+        Ok(Self { files, table, buffer: Vec::new(), is_synced: true, file_bytes_min })
     }
 
     /// The files.
-    pub fn files(&self) -> &Arc<ValueFiles> {
+    pub fn files(&self) -> &ValueFiles {
         &self.files
     }
 
@@ -196,7 +146,7 @@ impl Appender {
         self.table.get(&number).copied()
     }
 
-    /// Appends an item. It is not live before [`Appender::refer`], and not on disk before [`Appender::commit`].
+    /// Appends a live item. It is neither readable nor on disk before [`Appender::seal`].
     ///
     /// # Errors
     /// I/O errors.
@@ -207,7 +157,7 @@ impl Appender {
         let mut last = self.table.last_entry().expect("a file was begun");
         let at = Location { file: *last.key(), offset: last.get().bytes };
         last.get_mut().bytes += item.bytes();
-        self.buffer.push(item.space as u8);
+        last.get_mut().live += item.bytes();
         self.buffer.extend(u16::try_from(item.key.len()).expect("keys are bounded").to_le_bytes());
         self.buffer.extend(u32::try_from(item.value.len()).expect("values are bounded").to_le_bytes());
         self.buffer.extend_from_slice(item.key);
@@ -231,10 +181,7 @@ impl Appender {
         let number = self.table.last_key_value().map_or(Some(1), |(last, _)| last.checked_add(1));
         let too_many = || io::Error::other(format!("the state needs more than {VALUE_FILES_MAX} value files"));
         let number = number.filter(|_| self.table.len() < VALUE_FILES_MAX).ok_or_else(too_many)?;
-        let file = File::open_as(self.files.path(number), Mode::New)?;
-        file.sync_all()?;
-        sync_dir(&self.files.dir)?;
-        self.files.open.write().insert(number, Arc::new(file));
+        self.files.open.insert(number, Arc::new(File::open_as(self.files.path(number), Mode::New)?));
         self.table.insert(number, Usage::default());
         Ok(())
     }
@@ -242,7 +189,7 @@ impl Appender {
     /// Writes the buffer; returns the last file.
     fn write(&mut self) -> io::Result<Arc<File>> {
         let (number, usage) = self.table.last_key_value().expect("an item was appended");
-        let file = self.files.open.read()[number].clone();
+        let file = self.files.open[number].clone();
         file.write_all_at(&self.buffer, u64::from(usage.bytes) - self.buffer.len() as u64)?;
         self.buffer.clear();
         Ok(file)
@@ -256,11 +203,6 @@ impl Appender {
         Ok(())
     }
 
-    /// Counts an appended item as live.
-    pub fn refer(&mut self, at: Location, bytes: u32) {
-        self.table.get_mut(&at.file).expect("the item was just appended").live += bytes;
-    }
-
     /// Counts a live item as dead.
     ///
     /// # Errors
@@ -271,28 +213,25 @@ impl Appender {
         Ok(())
     }
 
-    /// Syncs the appended items, then calls `commit` with the table that the engine must store. The table keeps all
-    /// files from the number `keep` on, and the last one, even if nothing in them is live.
+    /// Syncs the appended items, but not the names of new files. Returns the files that the next manifest must list,
+    /// and the paths of those that are no longer needed once it is on disk.
     ///
     /// # Errors
-    /// I/O errors; the error of `commit`.
-    pub fn commit(
-        &mut self,
-        keep: u32,
-        commit: impl FnOnce(Table) -> Result<(), StoreError>,
-    ) -> Result<(), StoreError> {
+    /// I/O errors.
+    pub fn seal(&mut self) -> io::Result<(Usages, Vec<PathBuf>)> {
         self.sync()?;
-        let keep = self.table.last_key_value().map_or(0, |(last, _)| keep.min(*last));
-        let unused = self.table.extract_if(..keep, |_, usage| usage.live == 0);
-        let unused: Vec<u32> = unused.map(|(number, _)| number).collect();
-        commit(self.table.clone())?;
-        self.files.unused.lock().extend(unused);
-        Ok(())
+        let last = self.table.last_key_value().map_or(0, |(last, _)| *last);
+        let unused = self.table.extract_if(..last, |_, usage| usage.live == 0).map(|(number, _)| {
+            self.files.open.remove(&number);
+            self.files.path(number)
+        });
+        let unused = unused.collect();
+        Ok((self.table.clone(), unused))
     }
 
     /// The closed file with the smallest live share, if the closed files waste too much.
     pub fn most_wasteful(&self, usable: impl Fn(u32) -> bool) -> Option<u32> {
-        let closed = || self.table.iter().rev().skip(1).filter(|(number, _)| usable(**number));
+        let closed = || self.table.iter().rev().skip(1).filter(|(number, usage)| usage.live > 0 && usable(**number));
         let live: u64 = self.table.values().map(|usage| u64::from(usage.live)).sum();
         let waste: u64 = closed().map(|(_, usage)| u64::from(usage.bytes.saturating_sub(usage.live))).sum();
         let allowed = (live * WASTE_PERCENT_MAX / 100).max(WASTE_FILES * u64::from(self.file_bytes_min));

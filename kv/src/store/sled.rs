@@ -3,7 +3,7 @@
 //! sled's `flush` hands bytes to the kernel (`sync_file_range`) and does no more. So this engine opens sled's log file
 //! as well and syncs it after each flush; sled's small files and directories are synced when they are created. A page
 //! above a quarter of a segment gets its own file under `blobs/`, which sled never syncs. No page of a state is that
-//! large, because long values are in value files (`state/values.rs`). docs/adr/0005 has the measurements.
+//! large, because its manifest is limited (`state/meta.rs`). docs/adr/0005 has the measurements.
 //!
 //! sled leaves replaced objects to crossbeam-epoch, which frees at most 512 of them at every 128th batch of a thread,
 //! however many a batch left, and sled reuses a part of its file only after that. So each commit here also frees
@@ -28,6 +28,8 @@ const LOCK_WAIT: Duration = Duration::from_millis(10);
 
 /// Bytes of one of sled's segments: twice its default, so that pages up to 256 KiB stay in the log.
 const SEGMENT_BYTES: usize = 1024 * 1024;
+/// Bytes of pages in memory: a manifest is read only at the start.
+const CACHE_BYTES: u64 = 1024 * 1024;
 /// Rounds of freeing after a flush: an object is freed two epochs after it was replaced, and a round begins at most
 /// one.
 const ROUNDS_AFTER_FLUSH: usize = 3;
@@ -42,13 +44,13 @@ pub struct SledEngine {
 }
 
 impl SledEngine {
-    /// Opens or creates the database in `dir`, which keeps about `cache_bytes` of pages in memory.
+    /// Opens or creates the database in `dir`.
     ///
     /// # Errors
     /// Errors of sled, or I/O errors.
-    pub fn open(dir: &Path, cache_bytes: u64) -> Result<Self, StoreError> {
+    pub fn open(dir: &Path) -> Result<Self, StoreError> {
         create_dir(dir)?;
-        let config = sled::Config::new().path(dir).segment_size(SEGMENT_BYTES).cache_capacity(cache_bytes);
+        let config = sled::Config::new().path(dir).segment_size(SEGMENT_BYTES).cache_capacity(CACHE_BYTES);
         let db = open_locked(&config.flush_every_ms(None))?;
         db.flush()?;
         for name in ["db", "conf"] {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv::config::{RaftConfig, SocketsConfig};
-use cinnabar_kv::limits::{CACHE_BYTES_DEFAULT, ENGINE_CACHE_BYTES_DEFAULT};
+use cinnabar_kv::limits::CACHE_BYTES_DEFAULT;
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::{Log, LogOptions, LogPoint};
 use cinnabar_kv::metrics::Metrics;
@@ -234,7 +234,6 @@ impl TestNode {
             data_dir: dir.join("data"),
             in_memory: false,
             cache_bytes: CACHE_BYTES_DEFAULT,
-            engine_cache_bytes: ENGINE_CACHE_BYTES_DEFAULT,
             timing: TIMING,
         })
         .unwrap();

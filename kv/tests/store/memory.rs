@@ -75,7 +75,7 @@ fn snapshot_file(path: &Path) {
             ops: keys.iter().map(put).collect(),
         }));
     }
-    local.open_dump(|_| ()).unwrap().0.write(path, None).unwrap();
+    local.open_dump(|_| ()).0.write(path, None).unwrap();
 }
 
 #[test]

@@ -201,7 +201,7 @@ fn forged_histories(new: &SnapshotFile, scene: &Scene) -> Vec<Case> {
     let path = dir.path().join("forged");
     let local = Local::open(LocalOptions::default()).unwrap();
     local.apply(&other_history(&scene.all, KEY)).unwrap();
-    let (dump, ()) = local.open_dump(|_| ()).unwrap();
+    let (dump, ()) = local.open_dump(|_| ());
     dump.write(&path, new.header.checkpoint.clone()).unwrap();
     let forged = SnapshotFile::read(&std::fs::read(&path).unwrap().into());
     assert_eq!((forged.header.index, forged.records.len()), (new.header.index, new.records.len()));

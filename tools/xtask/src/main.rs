@@ -124,6 +124,7 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<S
     let homes = [
         "abe/src/curve/ffi.rs",
         "runtime/src/allocator.rs",
+        "runtime/src/mapped.rs",
         "abe/examples/constant_time.rs",
         "tests/harness/src/allocator.rs",
         "sim/src/faults/entropy.rs",

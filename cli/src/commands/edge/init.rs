@@ -280,7 +280,7 @@ mod tests {
         let terminator: TerminatorConfig = config::load_with(Some(&terminator), ENV_PREFIX, [], &[]).unwrap();
         assert_eq!(terminator.upstream.unwrap().to_string(), "site:80");
         assert_eq!(terminator.edge_socket, loaded.local.socket);
-        assert!(!fs::read_to_string(&edge).unwrap().contains("engine_cache_bytes"), "only what is not the default");
+        assert!(!fs::read_to_string(&edge).unwrap().contains("log_keep_bytes"), "only what is not the default");
     }
 
     #[test]

@@ -62,8 +62,8 @@ impl Author {
     /// The applied index, and the namespace after it.
     pub fn namespace(&self, name: &NodeName) -> Result<(u64, Arc<Namespace>), Status> {
         self.local.check_serving()?;
-        let (index, space) = self.local.state().at_tip(|index, namespaces| (index, namespaces.named(name).cloned()));
-        Ok((index, space.ok_or_else(|| Rejection::Missing.status(name))?))
+        let tip = self.local.state().snapshot();
+        Ok((tip.index(), tip.namespaces.named(name).cloned().ok_or_else(|| Rejection::Missing.status(name))?))
     }
 
     /// Fails once the client has left, or this voter shuts down.

@@ -2,7 +2,6 @@
 //!
 //! Invariant: a command is checked completely before its first change. Its work is bounded by the keys that it names.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,8 +13,9 @@ use cinnabar_runtime::{Identity, Role, simulation};
 
 use super::{
     Aborted, Blob, Cause, Change, Counts, End, KEYS_INLINE_BYTES_MAX, Kind, LAST_REMOVED, Mark, Namespace, Namespaces,
-    PART_BYTES, Publish, Rollout, Status, Usage, VALUE_INLINE_BYTES_MAX, Version, decode, encode,
+    PART_BYTES, Publish, Rollout, Status, Usage, VALUE_INLINE_BYTES_MAX, Version, encode, encode_keys,
 };
+use crate::state::Selection;
 use crate::store::StoreError;
 
 /// Bytes that each change and each of its keys counts in the history, in addition to keys and values.
@@ -42,14 +42,20 @@ pub enum Stop {
     Store(#[from] StoreError),
 }
 
-/// Applies the command of entry `index`.
+/// Applies the command of entry `index`. Of a namespace that is not selected, only creation, settings and removal
+/// count; these do not depend on its records.
 pub fn apply(
+    selection: &Selection,
     namespaces: &mut Arc<Namespaces>,
     stored: &mut impl Stored,
     index: u64,
     command: NamespaceCommand,
 ) -> Result<(), Stop> {
     let NamespaceCommand { name, author, unix_ms, action, .. } = command;
+    let is_of_records = !matches!(action, Action::Create(_) | Action::Configure { .. } | Action::Remove);
+    if is_of_records && !is_purge(&action) && !selection.keeps(name.as_str().as_bytes()) {
+        return Ok(());
+    }
     let prefix = namespace::prefix(&name);
     let found = match (namespaces.by_prefix.get(&prefix), &action) {
         (Some(found), Action::Create(_)) if found.status.is_removed => Err(Rejection::Busy),
@@ -140,7 +146,8 @@ impl<S: Stored> Entry<'_, S> {
                 Ok(())
             }
             Action::Remove => {
-                self.space.status = Status { turns: self.space.status.turns, is_removed: true, ..Status::default() };
+                // Above the turn of every earlier plan, and known to nodes that do not keep the namespace.
+                self.space.status = Status { turns: self.now.index, is_removed: true, ..Status::default() };
                 Ok(())
             }
             Action::Write { conditions, edits } => self.write(&conditions, edits),
@@ -299,7 +306,7 @@ impl<S: Stored> Entry<'_, S> {
     }
 
     fn version(&mut self, stored_key: &Bytes) -> Result<Option<Version>, StoreError> {
-        self.stored.get(stored_key)?.map(|bytes| decode(&bytes)).transpose()
+        self.stored.get(stored_key)?.map(|bytes| Version::decode(&bytes)).transpose()
     }
 
     /// The version in the history that entry `written` wrote; none for 0.
@@ -317,11 +324,14 @@ impl<S: Stored> Entry<'_, S> {
     }
 
     /// Computes the effect of edits on `usage`; of several edits of one key, the last counts. Changes nothing.
-    fn prepare(&mut self, edits: Vec<Edit>, usage: Usage) -> Result<Prepared, Stop> {
-        let edits: BTreeMap<Bytes, Edit> = edits.into_iter().map(|edit| (edit.key.clone(), edit)).collect();
-        let mut prepared = Prepared { usage, ..Prepared::default() };
-        for (key, edit) in edits {
-            let versions = self.versions(&key)?;
+    fn prepare(&mut self, mut edits: Vec<Edit>, usage: Usage) -> Result<Prepared, Stop> {
+        edits.reverse();
+        edits.sort_by(|one, other| one.key.cmp(&other.key));
+        edits.dedup_by(|earlier, later| earlier.key == later.key);
+        let mut prepared = Prepared { usage, edits: Vec::with_capacity(edits.len()), ..Prepared::default() };
+        for edit in edits {
+            let key = &edit.key;
+            let versions = self.versions(key)?;
             if versions.newest.as_ref().is_some_and(|newest| self.space.open_with(newest).is_some()) {
                 return Err(Rejection::DuplicateKey.into());
             }
@@ -353,7 +363,7 @@ impl<S: Stored> Entry<'_, S> {
         let mut keys = Vec::with_capacity(prepared.edits.len());
         for (Edit { key, value, expires_ms }, Versions { newest, committed }) in prepared.edits {
             if let Some(newest) = newest {
-                self.stored.create(self.space.internal(Kind::History, &[newest.written], &key), encode(&newest));
+                self.stored.create(self.space.internal(Kind::History, &[newest.written], &key), newest.encode());
             }
             let expires_ms = if value.is_some() { expires_ms } else { 0 };
             if expires_ms != 0 {
@@ -362,7 +372,7 @@ impl<S: Stored> Entry<'_, S> {
             let value = value.map(|value| self.blob(&key, value, VALUE_INLINE_BYTES_MAX));
             let previous = committed.map_or(0, |version| version.written);
             let version = Version { written, publish, previous, expires_ms, value };
-            self.stored.set(self.space.key(&key), Some(encode(&version)))?;
+            self.stored.set(self.space.key(&key), Some(version.encode()))?;
             keys.push(key);
         }
         if !keys.is_empty() {
@@ -387,7 +397,7 @@ impl<S: Stored> Entry<'_, S> {
             author: format!("{}/{}", self.author.role, self.author.name),
             cause,
             count: keys.len() as u64,
-            keys: self.blob(b"", encode(&keys), KEYS_INLINE_BYTES_MAX),
+            keys: self.blob(b"", encode_keys(keys), KEYS_INLINE_BYTES_MAX),
             bytes: bytes + OVERHEAD_BYTES,
         };
         self.stored.create(self.space.internal(Kind::Change, &[self.now.index], b""), encode(&change));
@@ -435,7 +445,7 @@ impl<S: Stored> Entry<'_, S> {
     fn restore(&mut self, key: &[u8], load: u64) -> Result<(), StoreError> {
         let full = self.space.key(key);
         let Some(newest) = self.version(&full)?.filter(|newest| newest.written == load) else { return Ok(()) };
-        self.stored.create(self.space.internal(Kind::History, &[load], key), encode(&newest));
+        self.stored.create(self.space.internal(Kind::History, &[load], key), newest.encode());
         let mut previous = self.older(key, newest.previous)?;
         if previous.is_some() {
             self.stored.set(self.space.internal(Kind::History, &[newest.previous], key), None)?;
@@ -445,7 +455,7 @@ impl<S: Stored> Entry<'_, S> {
         if let Some(deletion) = previous.take_if(|version| version.value.is_none() && version.written <= history_from) {
             self.forget(key, deletion.previous)?;
         }
-        self.stored.set(full, previous.as_ref().map(encode))
+        self.stored.set(full, previous.as_ref().map(Version::encode))
     }
 
     fn trim(&mut self, change: &Trimmed) -> Result<(), StoreError> {

@@ -73,7 +73,7 @@ fn a_snapshot_of_a_newer_format_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let (local, path) = (Local::open(LocalOptions::default()).unwrap(), dir.path().join("snapshot"));
     local.apply(&Tape::default().entries(&[genesis(), write(1, vec![put("a", "1")])])).unwrap();
-    local.open_dump(|_| ()).unwrap().0.write(&path, None).unwrap();
+    local.open_dump(|_| ()).0.write(&path, None).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
     assert_eq!(std::mem::replace(&mut bytes[8], 3), 2);
     std::fs::write(&path, bytes).unwrap();

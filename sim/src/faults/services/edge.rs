@@ -98,7 +98,6 @@ impl Edge {
             attributes: Vec::new(),
             log: LogConfig::default(),
             cache_bytes: Bytes(1 << 20),
-            engine_cache_bytes: Bytes(1 << 20),
             log_keep_bytes: Bytes(config.keep_bytes),
             scrub_bytes_per_second: Bytes(1024),
             upstreams: upstreams(config, host),

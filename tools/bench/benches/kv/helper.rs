@@ -15,7 +15,7 @@ use cinnabar_harness::closed_loop::{histogram, scatter};
 use cinnabar_harness::machine::{rss_mib, thread_ns};
 use cinnabar_harness::report::{hundredths, row};
 use cinnabar_kv::changes::After;
-use cinnabar_kv::limits::{ENGINE_CACHE_BYTES_DEFAULT, FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_DEFAULT};
+use cinnabar_kv::limits::{FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_DEFAULT};
 use cinnabar_kv::local::{CheckpointFile, Local, LocalOptions};
 use cinnabar_kv::log::Log;
 use cinnabar_kv::metrics::Metrics;
@@ -183,7 +183,6 @@ impl Copy {
         let local = Local::open(LocalOptions {
             dir: on_disk.then(|| directory.join("state")),
             cache_bytes: open.cache_bytes,
-            engine_cache_bytes: ENGINE_CACHE_BYTES_DEFAULT,
             ..LocalOptions::default()
         })?;
         let log_dir = directory.join("log");
@@ -254,7 +253,7 @@ async fn keep(local: Arc<Local>, replica: Arc<Replica>, shutdown: Shutdown) {
         let (state, kept) = (local.state(), replica.clone());
         let done = tokio::task::spawn_blocking(move || {
             kept.purge(LOG_KEEP_BYTES_DEFAULT);
-            state.sync()
+            state.make_durable()
         });
         if !matches!(done.await, Ok(Ok(_))) {
             eprintln!("bench-kv: a replica's state cannot be written");
