@@ -26,6 +26,7 @@ pub mod metrics;
 pub mod milestones;
 pub mod namespaces;
 pub mod node;
+pub mod partitions;
 pub mod process;
 pub mod raft;
 pub mod relays;

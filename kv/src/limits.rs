@@ -199,6 +199,8 @@ pub const STALE_MS: u64 = 5 * 60 * 1000;
 
 /// Snapshot files served at the same time.
 pub const SNAPSHOT_FILES_MAX: usize = 2;
+/// Further files, for nodes that keep only a part of the store. A node that finds no place gets a whole file.
+pub const SELECTED_FILES_MAX: usize = 4;
 /// Readers of these files. A caller has several permits because it may reconnect before this node notices the lost
 /// connection.
 pub const SNAPSHOTS: MemberLimits = MemberLimits { others_max: 256, core_max: 32, per_caller_max: 4 };

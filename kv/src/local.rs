@@ -13,7 +13,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use cinnabar_kv_api::limits::{KEY_BYTES_MAX, SERVICE_PREFIX};
 use cinnabar_kv_api::namespace::Machine;
-use cinnabar_kv_api::{SignedCheckpoint, StateHash, proto};
+use cinnabar_kv_api::{Checkpoint, SignedCheckpoint, proto};
 use cinnabar_runtime::mtls::certificate_validity_s;
 use cinnabar_runtime::{Tls, VerifyError, fs};
 use parking_lot::Mutex;
@@ -24,7 +24,8 @@ use crate::files::{read_if_there, replace_file, unless_missing};
 use crate::formats::Formats;
 use crate::limits::{CACHE_BYTES_DEFAULT, REPLAYS_MAX};
 use crate::log::LogEntry;
-use crate::namespaces::{At, Found, View, ViewError, Viewer};
+use crate::namespaces::{At, Found, NotKept, View, ViewError, Viewer};
+use crate::partitions;
 use crate::snapshot::{self, Dump, Header, SnapshotError};
 use crate::state::{Outcome, Point, Read, RecordWriter, Selection, State, StateWriter};
 use crate::store::{self, Engine, MemoryEngine, StoreError};
@@ -57,6 +58,9 @@ pub enum ReadError {
         /// Requested entry.
         needed: u64,
     },
+    /// The key is in a namespace that this node does not keep.
+    #[error(transparent)]
+    NotKept(#[from] NotKept),
     /// The store failed; damaged bytes are never served.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -277,7 +281,7 @@ impl Local {
     /// The origin of the indexes that are read from a view.
     pub fn origin(view: &View) -> proto::Origin {
         let store_id = view.state.point().store_id().map(|id| id.to_bytes()).unwrap_or_default();
-        proto::Origin { store_id, view: view.viewer.view }
+        proto::Origin { store_id, view: view.digest() }
     }
 
     /// Waits until a watch may read a part of a namespace's history.
@@ -300,6 +304,7 @@ impl Local {
         match self.view().get(key, At::Tip) {
             Ok(Found { record, index, .. }) => Ok(Read { record, applied_index: index }),
             Err(ViewError::Store(error)) => Err(error.into()),
+            Err(ViewError::NotKept(error)) => Err(error.into()),
             Err(error) => Err(StoreError::Damaged { what: "record", problem: error.to_string() }.into()),
         }
     }
@@ -342,20 +347,26 @@ impl Local {
         Ok(range.outcomes)
     }
 
-    /// Applies entries if the state after them has the expected hash; returns whether it has. If not, nothing becomes
+    /// Applies entries if the state after them has the signed hashes; returns whether it has. If not, nothing becomes
     /// readable, and this state accepts no more entries.
     ///
     /// # Errors
     /// Errors of the store; the process must then end.
-    pub fn apply_if(&self, entries: &[LogEntry], expected: &StateHash) -> Result<bool, StoreError> {
+    pub fn apply_if(&self, entries: &[LogEntry], signed: &Checkpoint) -> Result<bool, StoreError> {
         let mut writer = self.writer.lock();
         let staged = writer.stage(entries)?;
-        if staged.point.state_hash != *expected {
+        if !partitions::agrees(&staged.point, writer.state().selection(), signed) {
             return Ok(false);
         }
         let range = writer.commit(staged)?;
         self.publish(&writer, range.changes);
         Ok(true)
+    }
+
+    /// Does the served state have the hashes of this checkpoint?
+    pub fn agrees_with(&self, signed: &Checkpoint) -> bool {
+        let state = self.state();
+        partitions::agrees(&state.point(), state.selection(), signed)
     }
 
     /// Accepts entries again after an error of [`Local::apply`] that was no failed write.
@@ -563,7 +574,7 @@ impl CheckpointFile {
 
 #[cfg(test)]
 mod tests {
-    use cinnabar_kv_api::{ChainHead, Checkpoint, StoreId};
+    use cinnabar_kv_api::{ChainHead, StateHash, StoreId};
     use cinnabar_runtime::pki::{CertificateAuthority, Validity};
     use cinnabar_runtime::{Env, TlsFiles};
 
@@ -587,8 +598,9 @@ mod tests {
         let (index, chain_head, state_hash) = (5, ChainHead::default(), StateHash::default());
         let of = |unix_ms| {
             let store_id = StoreId::default();
-            let cluster = cluster.clone();
-            Checkpoint { cluster, store_id, term: 1, index, committed: index, chain_head, state_hash, unix_ms }.encode()
+            let (cluster, term, committed, partitions) = (cluster.clone(), 1, index, Vec::new());
+            Checkpoint { cluster, store_id, term, index, committed, chain_head, state_hash, unix_ms, partitions }
+                .encode()
         };
         let body = of((now_s - 2_000) * 1000);
         let signed = tls.sign(&SignedCheckpoint::message(&body)).unwrap();

@@ -1,4 +1,4 @@
-//! Log indexes at which a frame may end, with the data that a checkpoint there needs. A voter stores the state hash and
+//! Log indexes at which a frame may end, with the data that a checkpoint there needs. A voter stores the hashes and
 //! signs again; a replica stores the signed checkpoint that it received.
 //!
 //! The newest are all kept; of the older ones, one remains for each `MILESTONE_BYTES` of log. The file is not

@@ -6,6 +6,7 @@
 
 mod access;
 mod history;
+mod kept;
 mod maintenance;
 mod scan;
 #[cfg(test)]
@@ -18,6 +19,7 @@ use cinnabar_kv_api::namespace::Machine;
 
 pub use self::access::{Access, Denied, LocalUser};
 pub use self::history::{DiffPage, DiffPosition, Difference};
+pub use self::kept::{NotKept, keep_the_same};
 pub use self::scan::{Chunk, Page, PageRequest};
 use crate::state::namespace::{Blob, Change, Kind, Namespace, Namespaces, Publish, Version, decode, decode_keys};
 use crate::state::scan::ScanError;
@@ -52,6 +54,9 @@ pub enum ViewError {
         /// Requested entry.
         needed: u64,
     },
+    /// This node does not keep the namespace.
+    #[error(transparent)]
+    NotKept(#[from] NotKept),
     /// A scan of other records failed.
     #[error(transparent)]
     Scan(#[from] ScanError),
@@ -76,7 +81,7 @@ pub struct Found {
 pub struct Viewer {
     /// Name and attributes.
     pub machine: Machine,
-    /// Their digest: `Origin.view` in `kv.proto`.
+    /// Their digest, for [`View::digest`].
     pub view: u64,
 }
 
@@ -114,7 +119,7 @@ impl View {
     /// Reads a full key under `service/`.
     ///
     /// # Errors
-    /// [`ViewError`]; with [`At::Tip`] only errors of the store.
+    /// [`ViewError`]; with [`At::Tip`] only [`NotKept`] and errors of the store.
     pub fn get(&self, key: &[u8], at: At) -> Result<Found, ViewError> {
         let tip = self.state.tip();
         let (index, reading) = self.reading(&tip, key, at)?;
@@ -146,6 +151,7 @@ impl View {
             At::Served(index) => (index, Some(&self.viewer.machine)),
             At::Committed(index) => (index, None),
         };
+        self.check_kept(key)?;
         if index > applied {
             return Err(ViewError::Behind { applied, needed: index });
         }

@@ -12,7 +12,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
 use cinnabar_kv_api::{Checkpoint, SignedCheckpoint, StateHash, StoreId, codec};
 use cinnabar_runtime::fs::{self, File};
 use cinnabar_runtime::threads::exit;
@@ -36,6 +35,7 @@ use crate::log::{Log, LogOptions, completion};
 use crate::machine::{Attributes, MachineAttributes};
 use crate::metrics::Metrics;
 use crate::milestones::{Milestone, Milestones};
+use crate::partitions::{self, Sample};
 use crate::raft::{RaftProblem, Voter, VoterParams};
 use crate::replica::Replica;
 use crate::snapshot_files::{IsRevoked, SnapshotFiles, Source};
@@ -453,7 +453,7 @@ struct Signer {
 }
 
 impl Signer {
-    fn sign_at(&self, index: u64, state_hash: StateHash) -> Option<SignedCheckpoint> {
+    fn sign_at(&self, index: u64, state_hash: StateHash, partitions: Sample) -> Option<SignedCheckpoint> {
         let at = self.voter.log().point_at(index).ok()?;
         let checkpoint = Checkpoint {
             cluster: self.cluster.clone(),
@@ -464,6 +464,7 @@ impl Signer {
             chain_head: at.head,
             state_hash,
             unix_ms: self.voter.in_touch_at(self.env.clock.unix_ms()),
+            partitions,
         };
         let body = checkpoint.encode();
         let signed = self.tls.sign(&SignedCheckpoint::message(&body));
@@ -475,7 +476,9 @@ impl Signer {
     fn sign(&self, point: &Point) -> Option<SignedCheckpoint> {
         // A state without a store id cannot be followed.
         point.store.as_ref()?;
-        self.sign_at(point.applied.index, point.state_hash)
+        let turn = self.env.clock.unix_ms() / partitions::TURN_MS;
+        let sample = partitions::sample(point, &self.local.state().namespaces(), turn);
+        self.sign_at(point.applied.index, point.state_hash, sample)
     }
 }
 
@@ -486,8 +489,8 @@ impl Checkpoints for Arc<Signer> {
     }
 
     fn at(&self, milestone: &Milestone) -> Option<SignedCheckpoint> {
-        let hash: &Bytes = &milestone.payload;
-        self.sign_at(milestone.index, StateHash::try_from(&hash[..]).ok()?)
+        let (state_hash, sample) = partitions::of_milestone(&milestone.payload)?;
+        self.sign_at(milestone.index, state_hash, sample)
     }
 
     fn store_id(&self) -> Option<StoreId> {
@@ -498,6 +501,8 @@ impl Checkpoints for Arc<Signer> {
 #[cfg(test)]
 mod tests {
     use std::fs;
+
+    use bytes::Bytes;
 
     use super::*;
     use crate::log::{LogEntry, LogPoint};

@@ -1,4 +1,4 @@
-//! A full copy outside Raft: it follows an upstream's frames, accepts only what a voter signed, and feeds other nodes.
+//! A copy outside Raft: it follows an upstream's frames, accepts only what a voter signed, and feeds other nodes.
 //!
 //! Flow of a frame: `tail` receives it, [`verify::Verifier`] checks signature and chain, [`Local::apply_if`] applies it
 //! if the state hash matches the signed one, the log keeps its bytes for downstreams, the feed passes them on. If the
@@ -309,7 +309,8 @@ impl Replica {
         let verifier = Arc::new(Verifier::new(params.tls.clone(), params.env.clock.clone(), seen.clone(), followed));
         // The state of an interrupted process, an old disk, or another store than the one to follow.
         let behind = seen.as_ref().is_some_and(|seen| seen.index > point.applied.index);
-        if behind || point.store.as_ref().is_some_and(|(_, id)| Some(*id) != followed) {
+        let is_reselected = params.local.state().selection() != params.local.selection();
+        if behind || is_reselected || point.store.as_ref().is_some_and(|(_, id)| Some(*id) != followed) {
             params.local.set_stale(true);
         }
         align(&params.log, &params.milestones, point.applied)?;
@@ -318,7 +319,7 @@ impl Replica {
         let latest = Arc::new(LatestCheckpoint::default());
         if let (Some(signed), Some(seen)) = (kept, &seen) {
             params.local.note_checkpoint(seen.unix_ms, seen.committed);
-            if seen.index == point.applied.index && seen.state_hash == point.state_hash {
+            if seen.index == point.applied.index && params.local.agrees_with(seen) {
                 *latest.0.lock() = Some((seen.index, signed));
             }
         }
@@ -334,7 +335,7 @@ impl Replica {
             path: Mutex::default(),
             connected: Mutex::default(),
             frames: Mutex::new(()),
-            needs_snapshot: AtomicBool::new(false),
+            needs_snapshot: AtomicBool::new(is_reselected),
             local: params.local,
             log: params.log,
             milestones: params.milestones,
@@ -682,14 +683,14 @@ impl Replica {
         let point = self.local.point();
         let (checkpoint, entries) = self.verifier.frame(&frame, &point.applied)?;
         if entries.is_empty() {
-            if checkpoint.state_hash != point.state_hash {
+            if !self.local.agrees_with(&checkpoint) {
                 self.local.found_wrong();
                 return Err(TailEnd::WrongState(checkpoint.index));
             }
             self.accept(&checkpoint, frame.checkpoint, true)?;
             return Ok(false);
         }
-        let agrees = self.local.apply_if(&entries, &checkpoint.state_hash).map_err(|error| {
+        let agrees = self.local.apply_if(&entries, &checkpoint).map_err(|error| {
             if let StoreError::Newer { .. } = error {
                 return TailEnd::Newer(error.to_string());
             }
@@ -799,6 +800,7 @@ impl Replica {
 
     async fn fetch_and_install(&self, client: &mut ReplicationClient<Channel>) -> Result<(), TailEnd> {
         let mut fetch = Fetch::for_install(&self.fetch_dir, self.oldest_believed()).map_err(own)?;
+        fetch.select(self.local.selection());
         let download = fetch.run(client, self.verifier.store_id());
         let path = if self.follows_relay() {
             let late = |_| Status::deadline_exceeded(format!("no whole snapshot within {RELAY_SNAPSHOT_MS_MAX} ms"));

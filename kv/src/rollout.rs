@@ -12,11 +12,15 @@ pub mod prometheus;
 pub mod registry;
 pub mod report;
 
+use cinnabar_runtime::NodeName;
+
 use crate::state::namespace::{Namespace, Namespaces, Publish, Rollout};
 
 /// A rollout that has not ended.
 #[derive(Debug, Clone, Copy)]
 pub struct Open<'a> {
+    /// Its namespace.
+    pub name: &'a NodeName,
     /// Its publish.
     pub publish: &'a Publish,
     /// Its plan and progress.
@@ -25,14 +29,17 @@ pub struct Open<'a> {
 
 impl<'a> Open<'a> {
     /// The publish, if it is being rolled out.
-    pub fn of(publish: &'a Publish) -> Option<Self> {
+    pub fn of(name: &'a NodeName, publish: &'a Publish) -> Option<Self> {
         let rollout = publish.rollout.as_ref().filter(|_| publish.end.is_none())?;
-        Some(Self { publish, rollout })
+        Some(Self { name, publish, rollout })
     }
 
     /// All open rollouts, each with its namespace.
     pub fn all(namespaces: &'a Namespaces) -> Vec<(&'a Namespace, Self)> {
-        namespaces.stored().filter_map(|space| Some((&**space, Self::of(space.status.open.as_ref()?)?))).collect()
+        namespaces
+            .stored()
+            .filter_map(|space| Some((&**space, Self::of(&space.name, space.status.open.as_ref()?)?)))
+            .collect()
     }
 
     /// The id of its publish, which is unique in the store.

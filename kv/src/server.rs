@@ -39,7 +39,7 @@ use crate::gate::Refusal;
 use crate::limits::{RAFT_MESSAGE_BYTES_MAX, READ_REQUEST_BYTES_MAX};
 use crate::local::ReadError;
 use crate::metrics::Metrics;
-use crate::namespaces::{Denied, ViewError};
+use crate::namespaces::{Denied, NotKept, ViewError};
 use crate::node::Node;
 use crate::raft::RaftProblem;
 use crate::raft::proto::raft_server::RaftServer;
@@ -170,6 +170,7 @@ impl From<ReadError> for Status {
         let message = error.to_string();
         match error {
             ReadError::NoState | ReadError::Wrong => Self::unavailable(message),
+            ReadError::NotKept(error) => error.into(),
             ReadError::Key(_) => Self::invalid_argument(message),
             ReadError::Behind { .. } => Self::deadline_exceeded(message),
             ReadError::Store(_) => Self::data_loss(message),
@@ -181,9 +182,16 @@ impl From<ViewError> for Status {
     fn from(error: ViewError) -> Self {
         match error {
             ViewError::Gone { .. } | ViewError::Behind { .. } => Self::out_of_range(error.to_string()),
+            ViewError::NotKept(error) => error.into(),
             ViewError::Scan(error) => error.into(),
             ViewError::Store(error) => ReadError::from(error).into(),
         }
+    }
+}
+
+impl From<NotKept> for Status {
+    fn from(error: NotKept) -> Self {
+        Self::failed_precondition(error.to_string())
     }
 }
 

@@ -5,6 +5,7 @@
 //! longer has those entries. Writes have priority: no file is made that would take the room that they need.
 
 mod fetch;
+mod selected;
 #[cfg(test)]
 mod tests;
 
@@ -23,6 +24,7 @@ use cinnabar_runtime::{Caller, Clock, Identity, Members, Permit, Role, simulatio
 use tonic::Status;
 
 pub use fetch::{Fetch, client};
+pub use selected::decode_selection;
 
 use crate::disk::Disk;
 use crate::limits::{
@@ -32,7 +34,7 @@ use crate::local::Local;
 use crate::log::{Held, Log};
 use crate::metrics::count_limited;
 use crate::snapshot::{self, SnapshotError};
-use crate::state::Point;
+use crate::state::{Point, Selection};
 
 const SUFFIX: &str = "snap";
 const PART_SUFFIX: &str = "part";
@@ -43,11 +45,17 @@ pub type Witness = dyn Fn(&Point) -> Option<SignedCheckpoint> + Send + Sync;
 /// Is this certificate, DER, revoked?
 pub type IsRevoked = dyn Fn(&[u8]) -> bool + Send + Sync;
 
+/// A list of files, locked.
+type Locked = tokio::sync::OwnedMutexGuard<Vec<Arc<FinishedFile>>>;
+
 /// A finished snapshot file.
 #[derive(Debug)]
 struct FinishedFile {
     store: Option<StoreId>,
     index: u64,
+    selection: Selection,
+    /// The caller for which the file of a selection was made.
+    requester: Option<Identity>,
     /// Certificate of the voter that signed its checkpoint.
     certificate: Bytes,
     path: PathBuf,
@@ -99,6 +107,8 @@ pub struct SnapshotFiles {
     source: Source,
     /// Locked while a file is made, and never while one is read.
     made: Arc<tokio::sync::Mutex<Vec<Arc<FinishedFile>>>>,
+    /// The same for the files of selections.
+    selected: Arc<tokio::sync::Mutex<Vec<Arc<FinishedFile>>>>,
     readers: Members,
     /// The last file was not made for lack of room; logged once.
     refusing: AtomicBool,
@@ -142,7 +152,7 @@ impl SnapshotFiles {
             }
         }
         let (made, readers) = (Arc::default(), Members::new(SNAPSHOTS));
-        Ok(Arc::new(Self { dir, source, made, readers, refusing: AtomicBool::new(false) }))
+        Ok(Arc::new(Self { dir, source, made, selected: Arc::default(), readers, refusing: AtomicBool::new(false) }))
     }
 
     /// Removes files that are no longer read, whose next entries the log no longer has, or that are old: each is as
@@ -150,16 +160,17 @@ impl SnapshotFiles {
     pub fn remove_idle(&self) {
         let (now, purged) = (self.source.clock.unix_ms(), self.source.log.purged().index);
         // While a file is being made, skip this; there will be another call.
-        let Ok(mut made) = self.made.try_lock() else { return };
-        made.retain(|made| {
-            let idle = now.saturating_sub(made.used_ms.load(Ordering::Relaxed)) >= SNAPSHOT_IDLE_MS_MAX;
-            let old = now.saturating_sub(made.made_ms) >= LOG_HELD_MS_MAX;
-            let keep = made.index >= purged && !idle && !old;
-            if !keep {
-                made.remove();
-            }
-            keep
-        });
+        for mut made in [self.made.try_lock(), self.selected.try_lock()].into_iter().flatten() {
+            made.retain(|made| {
+                let idle = now.saturating_sub(made.used_ms.load(Ordering::Relaxed)) >= SNAPSHOT_IDLE_MS_MAX;
+                let old = now.saturating_sub(made.made_ms) >= LOG_HELD_MS_MAX;
+                let keep = made.index >= purged && !idle && !old;
+                if !keep {
+                    made.remove();
+                }
+                keep
+            });
+        }
     }
 
     /// Opens a file for a reader: the one it names, or any whose state is at `at_least` or later and whose next entries
@@ -175,11 +186,37 @@ impl SnapshotFiles {
         offset: u64,
         at_least: u64,
     ) -> Result<Serving, Status> {
+        self.serve_selection(caller, Selection::default(), index, offset, at_least).await
+    }
+
+    /// As [`SnapshotFiles::serve`], for a reader that keeps this selection. It may get a whole file.
+    ///
+    /// # Errors
+    /// As [`SnapshotFiles::serve`].
+    pub async fn serve_selection(
+        self: &Arc<Self>,
+        caller: &Identity,
+        selection: Selection,
+        index: u64,
+        offset: u64,
+        at_least: u64,
+    ) -> Result<Serving, Status> {
+        if !self.source.local.state().selection().is_whole() {
+            return Err(Status::unavailable(
+                "this node has keep_namespaces or cache_namespaces, so it serves no snapshots: ask a full replica or a \
+                 voter",
+            ));
+        }
         // Not `RESOURCE_EXHAUSTED`: the caller would then delete what it has fetched.
         let busy = |full| Status::unavailable(format!("snapshots: {full}"));
         let permit = self.readers.try_admit(Caller::Member(caller.clone()));
         let permit = permit.inspect_err(|_| count_limited("snapshots")).map_err(busy)?;
-        let serving = self.open_file(permit, caller.role, index, at_least).await?;
+        let selected =
+            if selection.is_whole() { None } else { self.selected_file(caller, selection, index, at_least).await? };
+        let serving = match selected {
+            Some((file, _locked)) => self.reader(&file, permit)?,
+            None => self.open_file(permit, caller.role, index, at_least).await?,
+        };
         // Up to the whole file is read.
         let skipped = blocking(move || serving.skip(offset));
         skipped.await.map_err(|error| Status::internal(error.to_string()))?.map_err(|error| io_status(&error))
@@ -193,25 +230,13 @@ impl SnapshotFiles {
         at_least: u64,
     ) -> Result<Serving, Status> {
         let mut made = self.made.clone().lock_owned().await;
-        // Receivers refuse a file of another store, or one whose signer is revoked, even while they are reading it.
-        let store = self.source.local.point().store_id();
-        let is_refused =
-            |made: &mut Arc<FinishedFile>| made.store != store || (self.source.is_revoked)(&made.certificate);
-        for refused in made.extract_if(.., is_refused) {
-            refused.remove();
-        }
-        let is_planted = simulation::is_planted("old-snapshot");
-        let least = if is_planted { 0 } else { at_least.max(self.source.log.purged().index) };
-        let now = self.source.clock.unix_ms();
+        let least = self.remove_refused(&mut made, at_least);
         if index > 0 {
             let named = made.iter().find(|made| made.index == index && made.index >= least);
             let named = named.ok_or_else(|| Status::not_found(format!("no snapshot at entry {index} any more")))?;
             return self.reader(named, permit);
         }
-        let applied = self.source.local.applied_index();
-        let is_fresh =
-            |made: &&Arc<FinishedFile>| made.index == applied || now.saturating_sub(made.made_ms) < SNAPSHOT_REUSE_MS;
-        if let Some(fresh) = newest(&made, least).filter(is_fresh) {
+        if let Some(fresh) = newest(&made, least).filter(|made| self.is_fresh(made)) {
             return self.reader(fresh, permit);
         }
         // Runs to completion even if the caller disconnects: a file that `made` does not list would never be removed.
@@ -221,6 +246,35 @@ impl SnapshotFiles {
             files.reader(&fresh, permit)
         });
         making.await.map_err(|error| Status::internal(error.to_string()))?
+    }
+
+    /// Removes the files that receivers refuse, even while they are reading them: those of another store, or whose
+    /// signer is revoked. Returns the lowest index at which a file is useful to a caller that needs `at_least`.
+    fn remove_refused(&self, made: &mut Vec<Arc<FinishedFile>>, at_least: u64) -> u64 {
+        let store = self.source.local.point().store_id();
+        let is_refused =
+            |made: &mut Arc<FinishedFile>| made.store != store || (self.source.is_revoked)(&made.certificate);
+        for refused in made.extract_if(.., is_refused) {
+            refused.remove();
+        }
+        if simulation::is_planted("old-snapshot") { 0 } else { at_least.max(self.source.log.purged().index) }
+    }
+
+    fn is_fresh(&self, file: &FinishedFile) -> bool {
+        file.index == self.source.local.applied_index()
+            || self.source.clock.unix_ms().saturating_sub(file.made_ms) < SNAPSHOT_REUSE_MS
+    }
+
+    /// Can a file at `least` or later be made from the state?
+    fn check_source(&self, least: u64) -> Result<(), Status> {
+        let applied = self.source.local.applied_index();
+        if applied < least {
+            return Err(Status::unavailable(format!("this node has applied entry {applied}, not yet {least}")));
+        }
+        if self.source.local.state().damage().count() > 0 {
+            return Err(Status::unavailable("this node makes no snapshot until it has repaired its damaged records"));
+        }
+        Ok(())
     }
 
     /// Makes a file, if there is a free place and room for one; otherwise returns an older one that is new enough.
@@ -240,18 +294,15 @@ impl SnapshotFiles {
             let message = format!("a snapshot was made within the last {SNAPSHOT_GAP_MS} ms; try again");
             return Err(Status::unavailable(message));
         }
-        let applied = self.source.local.applied_index();
-        if applied < least {
-            return Err(Status::unavailable(format!("this node has applied entry {applied}, not yet {least}")));
-        }
-        if self.source.local.state().damage().count() > 0 {
-            return Err(Status::unavailable("this node makes no snapshot until it has repaired its damaged records"));
-        }
+        self.check_source(least)?;
         let bytes = snapshot::expected_bytes(&self.source.local.point());
         loop {
             let room = self.source.disk.check_room(bytes);
             if room.is_ok() && made.len() < SNAPSHOT_FILES_MAX {
                 break;
+            }
+            if room.is_err() && newest(made, least).is_none() && self.remove_selected() {
+                continue;
             }
             let unread = made.iter().position(|made| !made.is_read());
             if let Some(older) = newest(made, least).filter(|_| room.is_err() || unread.is_none()) {
@@ -271,7 +322,17 @@ impl SnapshotFiles {
                 }
             }
         }
-        let fresh = self.make().await.map_err(|error| match &error {
+        self.add(made, Selection::default(), None).await
+    }
+
+    /// Makes a file and lists it.
+    async fn add(
+        &self,
+        made: &mut Vec<Arc<FinishedFile>>,
+        selection: Selection,
+        requester: Option<Identity>,
+    ) -> Result<Arc<FinishedFile>, Status> {
+        let fresh = self.make(selection, requester).await.map_err(|error| match &error {
             SnapshotError::Io(error) if error.kind() == io::ErrorKind::StorageFull => self.refuse(error),
             _ => Status::unavailable(error.to_string()),
         })?;
@@ -291,7 +352,7 @@ impl SnapshotFiles {
         )
     }
 
-    async fn make(&self) -> Result<FinishedFile, SnapshotError> {
+    async fn make(&self, selection: Selection, requester: Option<Identity>) -> Result<FinishedFile, SnapshotError> {
         let Source { local, log, disk, clock, witness, is_revoked } = &self.source;
         // Held from the start, because making the file may take long.
         let hold = |point: &Point| (witness(point), log.hold(point.applied.index, clock.clone()));
@@ -300,7 +361,10 @@ impl SnapshotFiles {
         let checkpoint = checkpoint.ok_or_else(|| io::Error::other("this node has no checkpoint of its state yet"))?;
         let certificate = checkpoint.certificate.clone();
         let (store, index) = (dump.point.store_id(), dump.point.applied.index);
-        let path = self.dir.join(format!("{index:020}.{SUFFIX}"));
+        // A requester has at most one file.
+        let of = requester.as_ref().map_or(String::new(), |caller| format!("-{}-{}", caller.role, caller.name));
+        let path = self.dir.join(format!("{index:020}{of}.{SUFFIX}"));
+        let dump = dump.select(selection.clone());
         let (to, disk) = (path.clone(), disk.clone());
         let has_room = move || disk.check_room(0);
         let started = clock.now();
@@ -311,7 +375,7 @@ impl SnapshotFiles {
         tracing::info!(index, bytes, took_ms, "snapshot file made");
         let made_ms = clock.unix_ms();
         let (used_ms, readers) = (AtomicU64::new(made_ms), AtomicUsize::new(0));
-        Ok(FinishedFile { store, index, certificate, path, bytes, made_ms, used_ms, readers })
+        Ok(FinishedFile { store, index, selection, requester, certificate, path, bytes, made_ms, used_ms, readers })
     }
 
     fn reader(&self, made: &Arc<FinishedFile>, permit: Permit<Caller>) -> Result<Serving, Status> {

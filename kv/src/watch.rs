@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::changes::After;
 use crate::limits::TICK_MS;
 use crate::local::Local;
-use crate::namespaces::{Access, View, ViewError};
+use crate::namespaces::{Access, View, ViewError, keep_the_same};
 use crate::state::Changes;
 use crate::state::namespace::{Cause, Change, Namespace};
 
@@ -180,7 +180,9 @@ impl Watch {
 impl Cursor {
     /// The watched namespaces that have changes after the position.
     fn changed(&self, view: &View) -> Vec<Arc<Namespace>> {
-        let is_changed = |space: &&Arc<Namespace>| space.status.changed > self.position && self.access.reads(space);
+        let is_changed = |space: &&Arc<Namespace>| {
+            space.status.changed > self.position && self.access.reads(space) && view.keeps(space)
+        };
         view.namespaces().under(&self.prefix).filter(is_changed).cloned().collect()
     }
 
@@ -307,13 +309,17 @@ impl Cursor {
         }
         let namespaces = view.namespaces();
         self.access.check_prefix(&namespaces, &self.prefix).or_else(|denied| lost(&denied.to_string()))?;
+        view.check_kept(&self.prefix).or_else(|error| lost(&error.to_string()))?;
         let is_inside = namespace::split(&self.prefix).is_some();
         let covers = SERVICE_PREFIX.starts_with(&self.prefix) || self.prefix.starts_with(SERVICE_PREFIX);
         if covers && self.access != Access::Core {
             if namespaces.may_have_lost(&self.prefix, self.position) {
                 return lost("a namespace was removed");
             }
-            for space in namespaces.under(&self.prefix) {
+            if !is_inside && self.queued > 0 && !keep_the_same(self.origin.view, ours.view) {
+                return lost("the position is of a node that kept other namespaces");
+            }
+            for space in namespaces.under(&self.prefix).filter(|space| view.keeps(space)) {
                 let status = &space.status;
                 let is_configured = status.configured > self.position.max(status.created);
                 if is_configured && !is_inside && self.access != Access::All {

@@ -8,7 +8,7 @@ use cinnabar_runtime::{ProcessError, TlsError};
 use serde_json::{Value, json};
 
 /// Codes that begin a message of the store, and their exit codes.
-const REJECTIONS: [(&str, u8); 11] = [
+const REJECTIONS: [(&str, u8); 12] = [
     ("no-namespace", 5),
     ("namespace-exists", 5),
     ("denied", 4),
@@ -20,6 +20,7 @@ const REJECTIONS: [(&str, u8); 11] = [
     ("publish-not-open", 5),
     ("duplicate-key", 2),
     ("history-gone", 5),
+    ("not-kept", 1),
 ];
 
 /// A failed command.

@@ -1055,7 +1055,8 @@ pub struct Origin {
     /// The store, 16 bytes. A restore creates another one, whose indexes repeat those of the old one.
     #[prost(bytes = "bytes", tag = "1")]
     pub store_id: ::prost::bytes::Bytes,
-    /// Digest of the node's name and attributes, which decide what it serves during a rollout.
+    /// Digest of the node's name and attributes, which decide what it serves during a rollout, and of the
+    /// namespaces that it keeps.
     #[prost(fixed64, tag = "2")]
     pub view: u64,
 }
@@ -1350,6 +1351,7 @@ pub struct StatusResponse {
     pub leader: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "14")]
     pub chain_head: ::prost::bytes::Bytes,
+    /// Empty on a node with `keep_namespaces`, which cannot compute it.
     #[prost(bytes = "bytes", tag = "15")]
     pub state_hash: ::prost::bytes::Bytes,
     #[prost(uint64, tag = "16")]
@@ -3388,6 +3390,10 @@ pub struct SnapshotRequest {
     /// Log index below which a snapshot is useless to the caller.
     #[prost(uint64, tag = "4")]
     pub at_least: u64,
+    /// The namespaces that the caller keeps (docs/formats.md, "Snapshot file"); empty for everything. The response
+    /// may be a whole file all the same.
+    #[prost(bytes = "bytes", tag = "5")]
+    pub selection: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotChunk {
@@ -3513,7 +3519,7 @@ pub mod replication_client {
             self.inner.server_streaming(req, path, codec).await
         }
         /// Streams a snapshot file from an offset. NOT_FOUND: the snapshot to resume no longer exists. RESOURCE_EXHAUSTED:
-        /// this node's disk has no room for a new one.
+        /// this node's disk has no room for a new one. UNAVAILABLE: not now, or this node is no full copy.
         pub async fn snapshot(
             &mut self,
             request: impl tonic::IntoRequest<super::SnapshotRequest>,
@@ -3625,7 +3631,7 @@ pub mod replication_server {
             + std::marker::Send
             + 'static;
         /// Streams a snapshot file from an offset. NOT_FOUND: the snapshot to resume no longer exists. RESOURCE_EXHAUSTED:
-        /// this node's disk has no room for a new one.
+        /// this node's disk has no room for a new one. UNAVAILABLE: not now, or this node is no full copy.
         async fn snapshot(
             &self,
             request: tonic::Request<super::SnapshotRequest>,

@@ -15,9 +15,9 @@ use crate::limits::{
 use crate::{ChainHead, StateHash, StoreId, codec};
 
 const FRAME_FORMAT: u8 = 1;
-const CHECKPOINT_FORMAT: u8 = 1;
+const CHECKPOINT_FORMAT: u8 = 2;
 /// Bytes of an encoded checkpoint.
-const CHECKPOINT_BYTES_MAX: usize = 512;
+const CHECKPOINT_BYTES_MAX: usize = 1024;
 /// Separates a checkpoint's signature from every other signature of the same key.
 const CHECKPOINT_DOMAIN: &[u8] = b"cinnabar kv checkpoint v1\0";
 
@@ -66,6 +66,8 @@ pub struct Checkpoint {
     pub state_hash: StateHash,
     /// Last time at which the voter was certainly in contact with the cluster, in milliseconds since 1970.
     pub unix_ms: u64,
+    /// Names and hashes of some partitions of that state, for nodes that keep only some namespaces.
+    pub partitions: Vec<(Bytes, StateHash)>,
 }
 
 impl Checkpoint {

@@ -22,6 +22,8 @@ pub const FRAME_BYTES_TARGET: usize = 128 * 1024;
 pub const FRAME_ENTRIES_MAX: usize = 4096;
 /// Bytes of one encoded frame.
 pub const FRAME_BYTES_MAX: usize = FRAME_BYTES_TARGET + PAYLOAD_BYTES_MAX + FRAME_ENTRIES_MAX * 16 + 16 * 1024;
+/// Partitions whose hashes a voter adds to a checkpoint.
+pub const CHECKPOINT_PARTITIONS_MAX: usize = 8;
 /// Bytes of a certificate inside a checkpoint.
 pub const CERTIFICATE_BYTES_MAX: usize = 8 * 1024;
 /// Bytes of a signature inside a checkpoint.

@@ -84,6 +84,7 @@ impl View {
     }
 
     fn namespaces_page(&self, access: &Access, request: &PageRequest) -> Result<Page, ViewError> {
+        self.check_kept(&request.prefix)?;
         let namespaces = self.namespaces();
         if let At::Served(index) | At::Committed(index) = request.at
             && namespaces.may_have_lost(&request.prefix, index)
@@ -92,7 +93,9 @@ impl View {
         }
         let (mut page, mut bytes, mut examined) = (Page::default(), 0, 0);
         let is_left = |space: &Namespace| request.after < space.prefix || request.after.starts_with(&space.prefix);
-        for space in namespaces.under(&request.prefix).filter(|space| access.reads(space) && is_left(space)) {
+        for space in
+            namespaces.under(&request.prefix).filter(|space| access.reads(space) && self.keeps(space) && is_left(space))
+        {
             let prefix = if request.prefix.len() > space.prefix.len() { &request.prefix } else { &space.prefix };
             let mut after = Some(request.after.clone());
             while let Some(position) = &after {

@@ -26,6 +26,7 @@ use crate::limits::RANGE_ENTRIES_MAX;
 use crate::local::Local;
 use crate::log::{Log, LogEntry, LogPoint};
 use crate::milestones::Milestones;
+use crate::partitions;
 use crate::state::{Outcome, Point};
 use crate::store::StoreError;
 
@@ -215,8 +216,8 @@ impl RaftStateMachine<Types> for StateMachine {
                 let bytes: usize = range.iter().map(|entry| entry.payload.len()).sum();
                 let outcomes = self.apply_range(range).await.map_err(io::Error::other)?;
                 let point = self.local.point();
-                let hash = point.state_hash.to_bytes();
-                self.milestones.push(point.applied.index, bytes as u64, hash)?;
+                let hashes = partitions::milestone(&point, &self.local.state().namespaces());
+                self.milestones.push(point.applied.index, bytes as u64, hashes)?;
                 // Keep `outcomes` first: in the other order, the end of a range would consume a responder.
                 for (outcome, responder) in outcomes.into_iter().zip(responders.by_ref()) {
                     if let Some(responder) = responder {

@@ -103,7 +103,9 @@ impl Verifier {
     /// Follows the store of a history from now on, and refuses its checkpoints from before the history was signed.
     pub fn follow(&self, history: &History) {
         let History { cluster, store_id, index, chain_head, state_hash, .. } = history.clone();
-        let oldest = Checkpoint { cluster, store_id, term: 0, index, committed: 0, chain_head, state_hash, unix_ms: 0 };
+        let (term, committed, unix_ms, partitions) = (0, 0, 0, Vec::new());
+        let oldest =
+            Checkpoint { cluster, store_id, term, index, committed, chain_head, state_hash, unix_ms, partitions };
         let mut follow = self.follow.lock();
         *follow = Some(store_id);
         *self.newest.lock() = Some(oldest);

@@ -47,7 +47,7 @@ struct NodeHealth {
 /// The nodes of one stage. The lists have `ROLE/NAME: PROBLEM`.
 #[derive(Debug, Clone, Default)]
 pub struct StageHealth {
-    /// All registered ones.
+    /// All registered ones that keep the namespace.
     pub nodes: usize,
     /// Those that were healthy recently.
     pub healthy: usize,
@@ -91,7 +91,7 @@ impl Board {
     /// Takes the result of a query that began at `unix_ms`, for the nodes of the stages that had begun.
     pub fn note_samples(&mut self, open: Open<'_>, samples: &Samples, unix_ms: u64) {
         let health = self.health.entry(open.id()).or_default();
-        for (node, known) in &self.registry {
+        for (node, known) in self.registry.iter().filter(|(_, known)| known.kept.has(open.name)) {
             if open.publish.is_served(Some(&known.machine), u64::MAX) {
                 health.entry(node.clone()).or_default().queried.note(&samples.verdict(node.name.as_str()), unix_ms);
             }
@@ -102,7 +102,7 @@ impl Board {
     pub fn assess(&self, open: Open<'_>, now_ms: u64) -> Vec<StageHealth> {
         let (plan, unheard) = (&open.rollout.plan, NodeHealth::default());
         let mut stages = vec![StageHealth::default(); plan.stages.len()];
-        for (node, known) in &self.registry {
+        for (node, known) in self.registry.iter().filter(|(_, known)| known.kept.has(open.name)) {
             let Some(position) = plan.stage_of(&known.machine) else { continue };
             let stage = &mut stages[position];
             stage.nodes += 1;
@@ -162,7 +162,8 @@ mod tests {
 
     use super::*;
     use crate::rollout::registry::Registration;
-    use crate::rollout::report::Report;
+    use crate::rollout::report::{Kept, Report};
+    use crate::state::Selection;
     use crate::state::namespace::{Counts, Mark, Publish, Rollout, Usage};
 
     /// The stage begins at 100 s, bakes for 10 s, and knows silence after 30 s.
@@ -188,19 +189,31 @@ mod tests {
     }
 
     fn board(names: &[&str], since_s: u64) -> Board {
-        let known = Registration { machine: Machine::default(), relay: None, unix_ms: 0, certificate: Bytes::new() };
+        let known = Registration {
+            machine: Machine::default(),
+            relay: None,
+            kept: Kept::default(),
+            unix_ms: 0,
+            certificate: Bytes::new(),
+        };
         Board::new(names.iter().map(|name| (node(name), known.clone())).collect(), since_s * 1000)
     }
 
     fn say(board: &mut Board, name: &str, verdict: Verdict, at_s: u64) {
         let (unix_ms, verdicts) = (at_s * 1000, vec![(7, verdict)]);
-        let report =
-            Report { store_id: StoreId::default(), unix_ms, machine: Machine::default(), relay: None, verdicts };
+        let report = Report {
+            store_id: StoreId::default(),
+            unix_ms,
+            machine: Machine::default(),
+            relay: None,
+            kept: Kept::default(),
+            verdicts,
+        };
         board.note_reports(&[7], &[Verified { node: node(name), report, signed: Default::default() }], unix_ms);
     }
 
     fn step(board: &Board, publish: &Publish, at_s: u64) -> String {
-        match board.decide(Open::of(publish).unwrap(), at_s * 1000) {
+        match board.decide(Open::of(&"flags".parse().unwrap(), publish).unwrap(), at_s * 1000) {
             Some(Step::Abort(reason)) => reason,
             step => format!("{step:?}"),
         }
@@ -227,6 +240,17 @@ mod tests {
         assert_eq!(step(&board, &publish(50, false), 110), "None");
         say(&mut board, "b", Verdict::Healthy, 110);
         assert_eq!(step(&board, &publish(50, false), 110), "Some(Advance)");
+    }
+
+    #[test]
+    fn only_the_silence_of_a_node_that_keeps_the_namespace_undoes_a_rollout() {
+        for (name, expected) in [("other", "Some(Advance)"), ("flags", "edge/b: silent")] {
+            let mut board = board(&["a", "b"], 0);
+            let selection = Selection { kept: Some([name.parse().unwrap()].into()), ..Selection::default() };
+            board.registry.get_mut(&node("b")).unwrap().kept = Kept::of(&selection);
+            say(&mut board, "a", Verdict::Healthy, 140);
+            assert!(step(&board, &publish(0, false), 140).contains(expected), "{name}");
+        }
     }
 
     #[test]

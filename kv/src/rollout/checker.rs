@@ -10,7 +10,7 @@ use cinnabar_runtime::http::{Body, Client, HttpError, Limits};
 use futures::future::join_all;
 use hyper::Request;
 
-use super::report::{Inbox, Report, Verdict, printable};
+use super::report::{Inbox, Kept, Report, Verdict, printable};
 use super::{Open, plan, registry};
 use crate::node::{Core, Node};
 use crate::relays::{self, Relay};
@@ -85,7 +85,8 @@ impl Checker {
         let view = core.local.view();
         let (namespaces, machine) = (view.namespaces(), &view.viewer.machine);
         let mut served: Vec<Open<'_>> = Open::all(&namespaces).into_iter().map(|(_, open)| open).collect();
-        served.retain(|open| open.publish.is_served(Some(machine), u64::MAX));
+        let kept = Kept::of(view.state.selection());
+        served.retain(|open| kept.has(open.name) && open.publish.is_served(Some(machine), u64::MAX));
         self.watched.retain(|id, _| served.iter().any(|open| open.id() == *id));
         let tier = core.replica.as_ref().map_or(0, |replica| replica.discovery().tier);
         let relay = (tier > 0).then(|| Relay {
@@ -104,8 +105,8 @@ impl Checker {
             None => core.local.checkpoint_ms(),
         };
         let waited_ms = unix_ms.abs_diff(self.reported_ms);
-        let mut is_due =
-            waited_ms >= REGISTER_MS && known.is_none_or(|known| !known.is_current(machine, relay.as_ref(), unix_ms));
+        let mut is_due = waited_ms >= REGISTER_MS
+            && known.is_none_or(|known| !known.is_current(machine, relay.as_ref(), &kept, unix_ms));
         let checks: Vec<_> = served.iter().map(|open| check(node, *open, machine)).collect();
         let results = join_all(checks).await;
         let mut verdicts = Vec::new();
@@ -119,7 +120,7 @@ impl Checker {
         }
         let store_id = core.local.point().store_id().filter(|_| is_due)?;
         self.reported_ms = unix_ms;
-        Some(Report { store_id, unix_ms, machine: machine.clone(), relay, verdicts })
+        Some(Report { store_id, unix_ms, machine: machine.clone(), relay, kept, verdicts })
     }
 }
 

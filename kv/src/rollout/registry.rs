@@ -12,18 +12,18 @@ use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 use cinnabar_kv_api::namespace::{Check, Machine, Plan};
 use cinnabar_kv_api::{Key, Op, codec};
 use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Identity, Revocations};
+use cinnabar_runtime::{Identity, NodeName, Revocations};
 use serde::{Deserialize, Serialize};
 
 use super::plan;
-use super::report::Verified;
+use super::report::{Kept, Verified};
 use crate::local::Local;
 use crate::node::Node;
 use crate::relays::{self, Relay};
 
 /// Prefix of the records.
 pub const PREFIX: &str = "cluster/nodes/";
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// Age at which a node renews its record, in milliseconds.
 const REFRESH_MS: u64 = 12 * 60 * 60 * 1000;
 /// Age at which the leader deletes a record, in milliseconds.
@@ -47,6 +47,8 @@ pub struct Registration {
     pub machine: Machine,
     /// Set if it is a relay.
     pub relay: Option<Relay>,
+    /// The namespaces that it keeps.
+    pub kept: Kept,
     /// Time of the report, in milliseconds since 1970.
     pub unix_ms: u64,
     /// The certificate that signed the report, DER: a revocation of it removes the record.
@@ -70,8 +72,11 @@ fn decode(value: &[u8]) -> Option<Registration> {
 
 impl Registration {
     /// Does it have these values, and need no renewal yet?
-    pub fn is_current(&self, machine: &Machine, relay: Option<&Relay>, now_ms: u64) -> bool {
-        self.machine == *machine && self.relay.as_ref() == relay && now_ms.saturating_sub(self.unix_ms) < REFRESH_MS
+    pub fn is_current(&self, machine: &Machine, relay: Option<&Relay>, kept: &Kept, now_ms: u64) -> bool {
+        self.machine == *machine
+            && self.relay.as_ref() == relay
+            && self.kept == *kept
+            && now_ms.saturating_sub(self.unix_ms) < REFRESH_MS
     }
 }
 
@@ -99,7 +104,7 @@ pub fn additions(registry: &Registry, reports: &[Verified], now_ms: u64) -> Vec<
     let put = |Verified { node, report, signed }: &Verified| {
         let unix_ms = report.unix_ms.min(now_ms);
         let is_due = |known: &Registration| {
-            !known.is_current(&report.machine, report.relay.as_ref(), unix_ms)
+            !known.is_current(&report.machine, report.relay.as_ref(), &report.kept, unix_ms)
                 && unix_ms.saturating_sub(known.unix_ms) >= CHANGE_MS_MIN
         };
         (now_ms - unix_ms <= REPORT_AGE_MS_MAX && registry.get(node).is_none_or(is_due)).then(|| {
@@ -107,8 +112,8 @@ pub fn additions(registry: &Registry, reports: &[Verified], now_ms: u64) -> Vec<
                 Some(relay) => Some(Op::Put { key: relays::key(node), value: relay.encode().into() }),
                 None => registry.get(node).and_then(|known| unlist(node, known)),
             };
-            let (machine, relay) = (report.machine.clone(), report.relay.clone());
-            let new = Registration { machine, relay, unix_ms, certificate: signed.certificate.clone() };
+            let (machine, relay, kept) = (report.machine.clone(), report.relay.clone(), report.kept.clone());
+            let new = Registration { machine, relay, kept, unix_ms, certificate: signed.certificate.clone() };
             listing.into_iter().chain([Op::Put { key: key(node), value: codec::encode(FORMAT, &new).into() }])
         })
     };
@@ -133,22 +138,23 @@ pub fn removals(registry: &Registry, revocations: &Revocations, now_ms: u64) -> 
 ///
 /// # Errors
 /// A message that names the stage or key, and the fix.
-pub async fn check_plan(node: &Node, local: &Arc<Local>, plan: &Plan) -> Result<(), String> {
+pub async fn check_plan(node: &Node, local: &Arc<Local>, name: &NodeName, plan: &Plan) -> Result<(), String> {
     if matches!(plan.check, Check::Prometheus { .. }) && node.prometheus.get().is_none() {
         return Err("check.prometheus: an operator must first set the key `prometheus` of every voter".to_owned());
     }
     for _ in 1..PLAN_ATTEMPTS {
-        if check_stages(&read(node, local).await?, plan).is_ok() {
+        if check_stages(&read(node, local).await?, name, plan).is_ok() {
             return Ok(());
         }
         tokio::time::sleep(PLAN_PAUSE).await;
     }
-    check_stages(&read(node, local).await?, plan)
+    check_stages(&read(node, local).await?, name, plan)
 }
 
-fn check_stages(registry: &Registry, plan: &Plan) -> Result<(), String> {
+fn check_stages(registry: &Registry, name: &NodeName, plan: &Plan) -> Result<(), String> {
+    let keepers: Vec<_> = registry.values().filter(|known| known.kept.has(name)).map(|known| &known.machine).collect();
     let mut has_nodes = vec![false; plan.stages.len()];
-    for Registration { machine, .. } in registry.values() {
+    for &machine in &keepers {
         let Some(stage) = plan.stage_of(machine) else { continue };
         has_nodes[stage] = true;
         if let Check::Http(url) = &plan.check {
@@ -159,10 +165,10 @@ fn check_stages(registry: &Registry, plan: &Plan) -> Result<(), String> {
     match has_nodes.iter().position(|has_nodes| !has_nodes) {
         None => Ok(()),
         Some(empty) => Err(format!(
-            "stage {} has none of the {} registered nodes: change its attributes or percent; a node belongs only to \
-             the first stage that matches it",
+            "stage {} has none of the {} registered nodes that keep the namespace: change its attributes or percent; a \
+             node belongs only to the first stage that matches it",
             plan.stages[empty].name,
-            registry.len()
+            keepers.len()
         )),
     }
 }

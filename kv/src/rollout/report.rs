@@ -3,19 +3,20 @@
 //! Invariant: every node on the way verifies a report and keeps only the newest of each signer. So no node speaks for
 //! another, and a flood from one takes no room from the others.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use cinnabar_kv_api::limits::CERTIFICATE_BYTES_MAX;
+use cinnabar_kv_api::limits::{CERTIFICATE_BYTES_MAX, NAMESPACES_MAX};
 use cinnabar_kv_api::namespace::Machine;
 use cinnabar_kv_api::proto::SignedReport;
 use cinnabar_kv_api::{COPY_ROLES, StoreId, codec};
-use cinnabar_runtime::{Identity, Tls, TlsError};
+use cinnabar_runtime::{Identity, NodeName, Tls, TlsError};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::relays::Relay;
+use crate::state::Selection;
 
-const FORMAT: u8 = 1;
+const FORMAT: u8 = 2;
 /// Prefix of the signed bytes.
 const CONTEXT: &[u8] = b"cinnabar 2026 kv rollout report v1\0";
 /// Bytes of an encoded report: the most attributes, and a verdict for every namespace.
@@ -34,6 +35,27 @@ pub enum Verdict {
     Failed(String),
 }
 
+/// The namespaces that a node keeps, none meaning all. It has short hashes of the names, so that every list fits into
+/// a record of the registry.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Kept(Option<BTreeSet<[u8; 6]>>);
+
+impl Kept {
+    /// The namespaces of a selection.
+    pub fn of(selection: &Selection) -> Self {
+        Self(selection.kept.as_ref().map(|names| names.iter().map(Self::short).collect()))
+    }
+
+    /// Does the node take part in the rollouts of this namespace?
+    pub fn has(&self, name: &NodeName) -> bool {
+        self.0.as_ref().is_none_or(|kept| kept.contains(&Self::short(name)))
+    }
+
+    fn short(name: &NodeName) -> [u8; 6] {
+        *blake3::hash(name.as_str().as_bytes()).as_bytes().first_chunk().expect("a hash has 32 bytes")
+    }
+}
+
 /// The content of a report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
@@ -46,6 +68,8 @@ pub struct Report {
     pub machine: Machine,
     /// Set if it is a relay.
     pub relay: Option<Relay>,
+    /// The namespaces that it keeps.
+    pub kept: Kept,
     /// The open rollouts that it serves, by id.
     pub verdicts: Vec<(u64, Verdict)>,
 }
@@ -90,7 +114,8 @@ impl Report {
         if report.relay.as_ref().is_some_and(|relay| !relay.is_valid()) {
             return None;
         }
-        if report.store_id != store_id || signed.certificate.len() > CERTIFICATE_BYTES_MAX {
+        let keeps_too_many = report.kept.0.as_ref().is_some_and(|kept| kept.len() > NAMESPACES_MAX);
+        if report.store_id != store_id || keeps_too_many || signed.certificate.len() > CERTIFICATE_BYTES_MAX {
             return None;
         }
         let (scheme, message) = (u16::try_from(signed.scheme).ok()?, [CONTEXT, &signed.body[..]].concat());

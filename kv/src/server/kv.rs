@@ -305,6 +305,7 @@ impl Kv for KvService {
         check_prefix(&request.prefix)?;
         core.local.check_serving()?;
         access.check_prefix(&core.local.state().namespaces(), &request.prefix)?;
+        core.local.view().check_kept(&request.prefix)?;
         let busy = |full| Status::resource_exhausted(format!("watches: {full}; end one, or raise callers.watches_max"));
         let permit = self.watches.try_admit(caller).inspect_err(|_| count_limited("watches")).map_err(busy)?;
         self.node.metrics.watchers.increment(1.0);
@@ -391,7 +392,9 @@ pub fn describe(node: &Arc<Node>) -> proto::StatusResponse {
     status.applied_index = point.applied.index;
     status.term = point.applied.term;
     status.chain_head = point.applied.head.to_bytes();
-    status.state_hash = point.state_hash.to_bytes();
+    if core.local.state().selection().kept.is_none() {
+        status.state_hash = point.state_hash.to_bytes();
+    }
     status.records = point.records;
     status.first_log_index = core.log.purged().index + 1;
     status.behind_ms = behind_ms(node, &core.local);

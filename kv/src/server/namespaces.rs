@@ -197,7 +197,9 @@ fn parse_name(name: &str) -> Result<NodeName, Status> {
 
 fn readable(view: &View, access: &Access, name: &str) -> Result<Arc<Namespace>, Status> {
     let (name, namespaces) = (parse_name(name)?, view.namespaces());
-    access.check(&namespaces, &namespace::prefix(&name))?;
+    let prefix = namespace::prefix(&name);
+    access.check(&namespaces, &prefix)?;
+    view.check_kept(&prefix)?;
     namespaces.named(&name).cloned().ok_or_else(|| Rejection::Missing.status(&name))
 }
 
@@ -208,7 +210,7 @@ fn list(view: &View, access: &Access, name: &str) -> Result<proto::ListNamespace
     }
     let (all, mut namespaces) = (view.namespaces(), Vec::new());
     // The authority reads no records, but its console shows the usage to operators.
-    for space in all.under(b"").filter(|space| *access == Access::Core || access.reads(space)) {
+    for space in all.under(b"").filter(|space| view.keeps(space) && (*access == Access::Core || access.reads(space))) {
         let mut described = describe(view, space)?;
         // The schemas of all namespaces may not fit into one message.
         described.settings.get_or_insert_default().schema = None;

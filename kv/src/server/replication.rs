@@ -20,6 +20,7 @@ use crate::limits::STORED_KEY_BYTES_MAX;
 use crate::local::ReadError;
 use crate::node::{Core, Node};
 use crate::relays::may_feed;
+use crate::snapshot_files::decode_selection;
 
 /// gRPC service for tails and snapshots.
 pub struct ReplicationService {
@@ -122,7 +123,9 @@ impl Replication for ReplicationService {
         let (caller, request) = (caller(&request)?.clone(), request.into_inner());
         check_store(core, optional(&request.store_id, |bytes| StoreId::try_from(bytes))?)?;
         core.local.check_serving()?;
-        let serving = core.snapshots.serve(&caller, request.index, request.offset, request.at_least).await?;
+        let SnapshotRequest { index, offset, at_least, selection, .. } = request;
+        let selection = decode_selection(&selection)?;
+        let serving = core.snapshots.serve_selection(&caller, selection, index, offset, at_least).await?;
         let chunks = futures::stream::try_unfold(serving, |mut serving| async move {
             Ok(serving.next_chunk()?.map(|chunk| (chunk, serving)))
         });

@@ -101,6 +101,14 @@ pub trait Source: Clone + Send + Sync + 'static {
     /// May the reader see this key now?
     fn may_read(&self, key: &[u8]) -> bool;
 
+    /// Checks that a key is not in a namespace that this node omits.
+    ///
+    /// # Errors
+    /// [`ReadError::NotKept`].
+    fn check_kept(&self, _key: &[u8]) -> Result<(), ReadError> {
+        Ok(())
+    }
+
     /// The applied index.
     ///
     /// # Errors

@@ -69,7 +69,7 @@ impl RolloutService {
         Ok((core, core.voter.as_ref().ok_or_else(|| Status::unavailable("this node is a replica: ask a voter"))?))
     }
 
-    fn describe(&self, publish: &Publish) -> Result<proto::RolloutStatus, Status> {
+    fn describe(&self, name: &NodeName, publish: &Publish) -> Result<proto::RolloutStatus, Status> {
         let (state, reason) = match (&publish.end, &publish.rollout) {
             (Some(End::Committed), _) => ("committed", ""),
             (Some(End::Aborted(reason)), _) => ("aborted", reason.as_str()),
@@ -85,7 +85,7 @@ impl RolloutService {
         };
         let Some(rollout) = &publish.rollout else { return Ok(status) };
         let mut health = vec![StageHealth::default(); rollout.plan.stages.len()];
-        if let Some(open) = Open::of(publish) {
+        if let Some(open) = Open::of(name, publish) {
             let now_ms = self.node.env.clock.unix_ms();
             let assessed = self.board.lock().as_ref().map(|board| board.assess(open, now_ms));
             health = assessed.ok_or_else(|| Status::unavailable("the leader has not read the registry yet"))?;
@@ -149,7 +149,7 @@ impl Rollouts for RolloutService {
         let publish = view.publish(&space, id).map_err(ReadError::from)?.ok_or_else(|| {
             Status::not_found(format!("namespace {name} has no open publish, and no such rollout in its history"))
         })?;
-        self.describe(&publish).map(Response::new)
+        self.describe(&name, &publish).map(Response::new)
     }
 
     async fn steer(&self, request: Request<proto::SteerRequest>) -> Result<Response<proto::SteerResponse>, Status> {

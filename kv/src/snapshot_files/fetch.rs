@@ -16,9 +16,11 @@ use cinnabar_runtime::fs::{self, File, Mode};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
+use super::selected::encode_selection;
 use super::{PART_SUFFIX, io_status};
 use crate::disk::Disk;
 use crate::limits::{INSTALL_BYTES_PER_SNAPSHOT, UPSTREAM_SILENT_MS_MAX};
+use crate::state::Selection;
 
 /// Longest wait for the first chunk, in milliseconds: the file may have to be made first.
 const FIRST_CHUNK_MS_MAX: u64 = 10 * 60 * 1000;
@@ -34,6 +36,8 @@ pub struct Fetch {
     file: Option<File>,
     /// Snapshots older than this index are useless.
     at_least: u64,
+    /// The encoded selection; empty for everything.
+    selection: Bytes,
     /// The disk on which the file is installed, which needs room as well; none if it is only fetched.
     installs_on: Option<Disk>,
 }
@@ -46,8 +50,16 @@ impl Fetch {
     pub fn open(dir: &Path) -> io::Result<Self> {
         fs::create_dir_all(dir)?;
         let hasher = blake3::Hasher::new();
-        let mut fetch =
-            Self { dir: dir.to_owned(), index: 0, offset: 0, hasher, file: None, at_least: 0, installs_on: None };
+        let mut fetch = Self {
+            dir: dir.to_owned(),
+            index: 0,
+            offset: 0,
+            hasher,
+            file: None,
+            at_least: 0,
+            selection: Bytes::new(),
+            installs_on: None,
+        };
         for name in fs::list(dir)? {
             let path = dir.join(name);
             let digits = path.file_stem().and_then(|stem| stem.to_str()).and_then(|stem| stem.parse().ok());
@@ -87,6 +99,12 @@ impl Fetch {
             fetch.restart();
         }
         Ok(fetch)
+    }
+
+    /// Requests only this part of the store. An interrupted fetch of another part restarts at the first chunk, whose
+    /// running hash differs.
+    pub fn select(&mut self, selection: &Selection) {
+        self.selection = encode_selection(selection);
     }
 
     /// Is there room for the rest of the file, and for the state that is created from it?
@@ -178,7 +196,13 @@ impl Fetch {
         store_id: Option<StoreId>,
     ) -> Result<PathBuf, Status> {
         let store_id = store_id.map_or(Bytes::new(), |id| id.to_bytes());
-        let request = SnapshotRequest { index: self.index, offset: self.offset, store_id, at_least: self.at_least };
+        let request = SnapshotRequest {
+            index: self.index,
+            offset: self.offset,
+            store_id,
+            at_least: self.at_least,
+            selection: self.selection.clone(),
+        };
         let mut wait = Duration::from_millis(FIRST_CHUNK_MS_MAX);
         let silent = |_| Status::deadline_exceeded("the upstream timed out");
         let mut chunks = tokio::time::timeout(wait, client.snapshot(request)).await.map_err(silent)??.into_inner();

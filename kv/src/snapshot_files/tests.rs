@@ -249,3 +249,27 @@ async fn one_caller_reads_a_bounded_number_of_snapshots() {
     open.clear();
     scene.serve_to(Role::Replica, 0, 0, 0).await.unwrap();
 }
+
+#[tokio::test]
+async fn ever_new_selections_take_one_place_and_delay_nobody() {
+    let scene = Scene::new();
+    scene.write(10);
+    let serve = async |caller: &str, kept: &str| {
+        let caller = Identity { cluster: "prod".parse().unwrap(), role: Role::Replica, name: caller.parse().unwrap() };
+        let selection = Selection { kept: Some([kept.parse().unwrap()].into()), ..Selection::default() };
+        scene.files.serve_selection(&caller, selection, 0, 0, 0).await
+    };
+    for kept in ["a", "b", "c"] {
+        scene.clock.pass(SNAPSHOT_GAP_MS);
+        drop(serve("greedy", kept).await.unwrap());
+        assert_eq!(rejection(serve("greedy", "z").await).code(), tonic::Code::Unavailable);
+        assert_eq!(scene.files.selected.lock().await.len(), 1);
+    }
+    let mut reading = vec![serve("sharing", "c").await.unwrap()];
+    for n in 1..crate::limits::SELECTED_FILES_MAX {
+        reading.push(serve(&format!("r{n}"), &format!("n{n}")).await.unwrap());
+    }
+    assert!(reading.iter().all(|serving| !serving.made.selection.is_whole()));
+    assert!(serve("late", "z").await.unwrap().made.selection.is_whole(), "all places are being read");
+    assert!(reading.iter_mut().all(|serving| serving.next_chunk().is_ok()));
+}

@@ -18,8 +18,14 @@ pub struct Selection {
     pub cached: BTreeSet<NodeName>,
 }
 
-/// A namespace's name is compared as bytes, so that a read needs no allocation.
+/// Longest list that is searched name by name, which needs no allocation.
+const SHORT_LIST: usize = 16;
+
 fn contains(names: &BTreeSet<NodeName>, name: &[u8]) -> bool {
+    if names.len() > SHORT_LIST {
+        let name = std::str::from_utf8(name).ok().and_then(|name| name.parse::<NodeName>().ok());
+        return name.is_some_and(|name| names.contains(&name));
+    }
     names.iter().any(|listed| listed.as_str().as_bytes() == name)
 }
 

@@ -22,8 +22,16 @@ impl Member {
     async fn start(pki: &Pki, name: &str, seed: &TestNode, center: &str, discovery: Discovery) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let seeds = [seed.address.as_str()];
-        let mut copy =
-            TestReplica::try_open(pki, name, dir.path(), Storage::InMemory, &seeds, None, discovery).unwrap();
+        let mut copy = TestReplica::try_open(
+            pki,
+            name,
+            dir.path(),
+            Storage::InMemory,
+            &seeds,
+            None,
+            (discovery, Default::default()),
+        )
+        .unwrap();
         let served = copy.serve(pki).await;
         served.node.configure_attributes([("dc".to_owned(), center.to_owned())].into());
         copy.run();
@@ -116,7 +124,8 @@ async fn only_the_registered_identity_may_answer_at_an_address() {
         let relay = Relay { tier, address: honest.served.address.clone(), data_center: "fra".to_owned() };
         let (store_id, unix_ms) = (v1.store_id(), pki.env.clock.unix_ms());
         let machine = Machine { name: name.to_owned(), attributes };
-        let report = Report { store_id, unix_ms, machine, relay: Some(relay), verdicts: Vec::new() };
+        let report =
+            Report { store_id, unix_ms, machine, relay: Some(relay), kept: Default::default(), verdicts: Vec::new() };
         report.sign(&pki.tls(Role::Replica, name)).unwrap().signed
     };
     let reports = vec![claim("invalid", 0), claim("liar", 1)];

@@ -20,7 +20,7 @@ use cinnabar_kv::relays::Discovery;
 use cinnabar_kv::replica::{Replica, ReplicaParams, TailEnd};
 use cinnabar_kv::server;
 use cinnabar_kv::snapshot_files::{SnapshotFiles, Source};
-use cinnabar_kv::state::Point;
+use cinnabar_kv::state::{Point, Selection};
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_kv_api::proto::cluster_client::ClusterClient;
 use cinnabar_kv_api::proto::kv_client::KvClient;
@@ -392,9 +392,22 @@ impl TestReplica {
         upstreams: &[&str],
         follow: Option<StoreId>,
     ) -> Self {
+        Self::open_selected(pki, name, dir, keeps, upstreams, follow, &Selection::default())
+    }
+
+    /// Opens a replica that keeps these namespaces.
+    pub fn open_selected(
+        pki: &Pki,
+        name: &str,
+        dir: &Path,
+        keeps: Storage,
+        upstreams: &[&str],
+        follow: Option<StoreId>,
+        selection: &Selection,
+    ) -> Self {
         // A store that was just closed releases its directory when its last thread has ended.
         for _ in 0..500 {
-            match Self::try_open(pki, name, dir, keeps, upstreams, follow, Discovery::default()) {
+            match Self::try_open(pki, name, dir, keeps, upstreams, follow, (Discovery::default(), selection.clone())) {
                 Ok(replica) => return replica,
                 Err(error) if error.to_string().contains("lock") => std::thread::sleep(Duration::from_millis(10)),
                 Err(error) => panic!("{error}"),
@@ -410,11 +423,12 @@ impl TestReplica {
         keeps: Storage,
         upstreams: &[&str],
         follow: Option<StoreId>,
-        discovery: Discovery,
+        (discovery, selection): (Discovery, Selection),
     ) -> std::io::Result<Self> {
         let metrics = Metrics::new();
         let on_disk = keeps == Storage::OnDisk;
-        let local = Local::open(LocalOptions { dir: on_disk.then(|| dir.join("state")), ..LocalOptions::default() });
+        let local =
+            Local::open(LocalOptions { dir: on_disk.then(|| dir.join("state")), selection, ..LocalOptions::default() });
         let local = local.map_err(std::io::Error::other)?;
         let log_dir = dir.join("log");
         let log = Log::open(&log_dir, log_options()).map_err(std::io::Error::other)?;

@@ -41,6 +41,7 @@ mod rollback;
 mod rollouts;
 #[path = "../../fuzz/seeds.rs"]
 mod seeds;
+mod selections;
 mod services;
 mod sessions;
 mod simulation;

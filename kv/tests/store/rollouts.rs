@@ -156,7 +156,7 @@ async fn a_healthy_rollout_passes_every_stage_and_is_committed() {
     let m1 = network.edge("m1", "ME", &network.voters[0]).await;
     let m2 = network.edge("m2", "EU", &m1.served).await;
     let (voter, plan) = (&network.voters[0], network.plan("1ms"));
-    registry::check_plan(&voter.node, voter.local(), &plan).await.unwrap();
+    registry::check_plan(&voter.node, voter.local(), &"shop".parse().unwrap(), &plan).await.unwrap();
     let id = network.roll_out(plan).await;
     assert_eq!(network.end(id).await.state, "committed");
     assert_eq!(*network.asked.lock(), BTreeSet::from(["/one/m2", "/two/m1"].map(str::to_owned)));
@@ -239,7 +239,7 @@ async fn a_publish_is_aborted_once_its_author_has_been_silent_for_a_minute() {
 fn of_ghost(signer: &Tls, store_id: StoreId, unix_ms: u64, id: u64) -> SignedReport {
     let attributes = [("role", "edge"), ("region", "EU")].map(|(label, value)| (label.to_owned(), value.to_owned()));
     let machine = Machine { name: "ghost".to_owned(), attributes: attributes.into() };
-    Report { store_id, unix_ms, machine, relay: None, verdicts: vec![(id, Verdict::Healthy)] }
+    Report { store_id, unix_ms, machine, relay: None, kept: Default::default(), verdicts: vec![(id, Verdict::Healthy)] }
         .sign(signer)
         .unwrap()
         .signed

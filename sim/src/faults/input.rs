@@ -71,7 +71,15 @@ pub struct Config {
     pub discovery: bool,
 }
 
+/// Name of the namespace with the published tables, and of its service.
+pub const TABLES: &str = "tables";
+
 impl Config {
+    /// Does this node keep only the namespace [`TABLES`]? The last copy does, unless it is the only one.
+    pub fn is_partial(&self, host: HostId) -> bool {
+        self.namespaces && self.copies > 1 && host + 1 == self.nodes()
+    }
+
     /// Number of hosts with a copy of the store. After them come the lying relays, the clients' host, the authority,
     /// and the edge nodes.
     pub fn nodes(&self) -> usize {

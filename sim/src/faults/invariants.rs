@@ -28,7 +28,7 @@ use std::sync::Arc;
 use cinnabar_harness::history::History;
 use cinnabar_harness::streams::Watch;
 use cinnabar_kv::log::LogPoint;
-use cinnabar_kv::state::Point;
+use cinnabar_kv::state::{Point, Selection};
 use cinnabar_kv_api::NodeId;
 
 use super::disk::Free;
@@ -83,6 +83,8 @@ pub struct NodeView {
     pub life: u32,
     /// Its applied state.
     pub point: Arc<Point>,
+    /// The namespaces that its state has.
+    pub selection: Selection,
     /// The last entry of its log.
     pub last: LogPoint,
     /// Index up to which its log is purged.
@@ -98,6 +100,16 @@ pub struct NodeView {
 }
 
 impl NodeView {
+    /// Does its state equal that of a node that keeps everything, as far as it can tell?
+    pub fn has_state(&self, whole: &Point) -> bool {
+        if self.selection.kept.is_none() {
+            return self.point.state_hash == whole.state_hash;
+        }
+        let (ours, theirs) = (&self.point.partitions, &whole.partitions);
+        let mut names = ours.keys().chain(theirs.keys()).filter(|name| self.selection.verifies(name));
+        names.all(|name| ours.get(name) == theirs.get(name))
+    }
+
     /// Does this node count the node with this name among the voters?
     pub fn votes(&self, name: &str) -> bool {
         self.voter.as_ref().is_some_and(|voter| voter.voters.iter().any(|voter| voter == name))

@@ -36,7 +36,7 @@ pub fn check(seen: &[NodeView], config: &Config) -> Result<(), String> {
     let id = leader.voter.as_ref().map(|voter| voter.id);
     for node in seen.iter().filter(counted) {
         let (at, tip) = (node.point.applied.index, leader.point.applied.index);
-        if at != tip || node.point.state_hash != leader.point.state_hash {
+        if at != tip || !node.has_state(&leader.point) {
             return Err(format!("{} is at entry {at}, the leader {} at {tip}", node.name, leader.name));
         }
         if !node.is_serving {

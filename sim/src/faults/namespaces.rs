@@ -21,14 +21,13 @@ use tonic::Code;
 
 use self::seen::{NodeRecords, Records, Seen, table};
 use super::health::{self, FAILING, HEALTHY, SILENT};
-use super::input::{ACTIVE_MS, Action, Input};
+use super::input::{ACTIVE_MS, Action, Input, TABLES};
 use super::invariants::NodeView;
 use super::network::HostId;
 use super::system::{System, address};
 use super::trace::Trace;
 
-/// Names of the namespaces and of their services. Nothing expires during a rollout, so there are two.
-const TABLES: &str = "tables";
+/// Name of the second namespace and of its service. Nothing expires during a rollout, so it cannot be [`TABLES`].
 const LEASES: &str = "leases";
 /// Time to live of a lease. Most are renewed before it ends.
 const TTL_MS: u64 = 3_000;

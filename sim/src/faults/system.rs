@@ -17,11 +17,11 @@ use cinnabar_kv::raft::{Voter, stored_membership};
 use cinnabar_kv::state::Point;
 use cinnabar_runtime::config::{Bytes, DurationMs};
 use cinnabar_runtime::disk::Disk;
-use cinnabar_runtime::{Role, TlsFiles};
+use cinnabar_runtime::{NodeName, Role, TlsFiles};
 
 use super::certificates::{CLUSTER, Certificates};
 use super::host::{Crash, Hosts};
-use super::input::Config;
+use super::input::{Config, TABLES};
 use super::invariants::{NodeView, ResourceUse, VoterSeen};
 use super::liar::lie;
 use super::network::{HostId, Network, ip};
@@ -51,6 +51,7 @@ struct Member {
     upstreams: Vec<String>,
     /// Its tier as a relay, or 0; none if its upstreams are pinned.
     tier: Option<u32>,
+    keep_namespaces: Option<Vec<NodeName>>,
     process: Arc<Mutex<Process>>,
     copy: LocalCopy,
     /// Time of the next start, in milliseconds of simulated time.
@@ -129,6 +130,11 @@ impl System {
                 tls: certificates.issue(role, name)?,
                 upstreams: if role == Role::Voter { Vec::new() } else { upstreams(config, host) },
                 tier: config.discovery.then_some(u32::try_from(tier)?),
+                keep_namespaces: config
+                    .is_partial(host)
+                    .then(|| TABLES.parse::<NodeName>())
+                    .transpose()?
+                    .map(|name| vec![name]),
                 process: Arc::default(),
                 copy: LocalCopy::new(PathBuf::new(), number),
                 restart_ms: None,
@@ -233,7 +239,7 @@ impl System {
             relay_fan_out: 2,
             follow_store: None,
             in_memory: false,
-            keep_namespaces: None,
+            keep_namespaces: member.keep_namespaces.clone(),
             cache_namespaces: Vec::new(),
             value_cache_bytes: Bytes(1 << 20),
         }
@@ -350,6 +356,7 @@ impl System {
                 is_serving: core.local.check_serving().is_ok(),
                 voter: core.voter.as_ref().map(|voter| voter_seen(voter, named(&point))),
                 point,
+                selection: core.local.state().selection().clone(),
                 kept: None,
             })
         })

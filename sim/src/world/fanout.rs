@@ -65,6 +65,7 @@ fn weigh() -> anyhow::Result<(f64, f64)> {
         chain_head: Default::default(),
         state_hash: Default::default(),
         unix_ms: 1_800_000_000_000,
+        partitions: vec![(cinnabar_kv::state::hash::CORE.into(), Default::default())],
     };
     // A P-256 signature, DER.
     let signed = SignedCheckpoint {

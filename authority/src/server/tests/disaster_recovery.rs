@@ -32,8 +32,9 @@ const HOUR_MS: u64 = 3_600_000;
 fn progress(index: u64) -> Progress {
     let cluster: ClusterId = "acme".parse().unwrap();
     let (store_id, chain_head, state_hash) = (StoreId([1; 16]), ChainHead([1; 32]), StateHash([2; 32]));
-    let (term, committed, unix_ms) = (1, index, NOW_S * 1_000);
-    let checkpoint = Checkpoint { cluster, store_id, term, index, committed, chain_head, state_hash, unix_ms };
+    let (term, committed, unix_ms, partitions) = (1, index, NOW_S * 1_000, Vec::new());
+    let checkpoint =
+        Checkpoint { cluster, store_id, term, index, committed, chain_head, state_hash, unix_ms, partitions };
     Progress { checkpoint, changed: index }
 }
 

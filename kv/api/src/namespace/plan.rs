@@ -33,7 +33,7 @@ impl Machine {
         bounded("bytes of attributes", 1, MACHINE_BYTES_MAX, codec::encode(1, self).len())
     }
 
-    /// Digest of name and attributes: `Origin.view` in `kv.proto`.
+    /// Digest of name and attributes, for `Origin.view` in `kv.proto`.
     pub fn view(&self) -> u64 {
         number("cinnabar 2026 kv view v1", &codec::encode(1, self))
     }

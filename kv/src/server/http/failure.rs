@@ -16,6 +16,7 @@ const CODES: &[(&str, StatusCode)] = &[
     ("publish-open", StatusCode::CONFLICT),
     ("publish-not-open", StatusCode::CONFLICT),
     ("history-gone", StatusCode::GONE),
+    ("not-kept", StatusCode::MISDIRECTED_REQUEST),
     ("duplicate-key", StatusCode::BAD_REQUEST),
     ("invalid-table", StatusCode::BAD_REQUEST),
     ("guard-failed", StatusCode::UNPROCESSABLE_ENTITY),

@@ -56,7 +56,9 @@ where
         return Err(Status::permission_denied("denied: only an operator may force a publish"));
     }
     if let Some((plan, core)) = plan.as_ref().zip(job.author.node.core()) {
-        crate::rollout::registry::check_plan(&job.author.node, &core.local, plan).await.map_err(invalid)?;
+        crate::rollout::registry::check_plan(&job.author.node, &core.local, &job.space.name, plan)
+            .await
+            .map_err(invalid)?;
     }
     let mut table = Table { prefix, hash_key, seen: BTreeSet::new(), memory, held: Vec::new() };
     let loaded = table.load(&mut job, first, stream).await;

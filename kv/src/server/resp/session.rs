@@ -195,7 +195,7 @@ impl<S: Source> Session<S> {
         let first = args.get(1).unwrap_or_default();
         match spec.kind {
             Kind::Get => reply.bulk_or_nil(self.read(first)?.record.as_ref().map(|record| &record.value[..])),
-            Kind::Mget => return args.rest(1).try_for_each(|key| self.check_access(key)).map(|()| Flow::Values),
+            Kind::Mget => return self.check_keys(args).map(|()| Flow::Values),
             Kind::Exists => self.exists(args, reply)?,
             Kind::Strlen => reply.integer(self.read(first)?.record.map_or(0, |record| record.value.len() as u64)),
             Kind::Getrange => {
@@ -219,7 +219,7 @@ impl<S: Source> Session<S> {
                 self.transaction.take().ok_or(Failure::Usage("DISCARD without MULTI"))?;
                 reply.simple("OK");
             }
-            Kind::Subscribe | Kind::Psubscribe => self.subscriptions.add(args, spec.kind == Kind::Psubscribe, reply)?,
+            Kind::Subscribe | Kind::Psubscribe => self.subscribe(args, spec.kind == Kind::Psubscribe, reply)?,
             Kind::Unsubscribe => self.subscriptions.remove(args, false, reply),
             Kind::Punsubscribe => self.subscriptions.remove(args, true, reply),
             Kind::ReadMode => reply.simple("OK"),
@@ -316,6 +316,23 @@ impl<S: Source> Session<S> {
             return Err(Failure::Denied(Quoted::new(key)));
         }
         Ok(())
+    }
+
+    /// Checks all keys of a command before a part of its answer is written.
+    fn check_keys(&self, args: Args<'_>) -> Result<(), Failure> {
+        for key in args.rest(1) {
+            self.check_access(key)?;
+            self.source.check_kept(key)?;
+        }
+        Ok(())
+    }
+
+    /// Subscribes, unless a channel or pattern is inside a namespace of which this node would report nothing.
+    fn subscribe(&mut self, args: Args<'_>, patterns: bool, reply: &mut Reply) -> Result<(), Failure> {
+        for key in args.rest(1).filter_map(|name| name.strip_prefix(b"__keyspace@0__:")) {
+            self.source.check_kept(key)?;
+        }
+        self.subscriptions.add(args, patterns, reply)
     }
 
     /// Reads a key.

@@ -63,7 +63,7 @@ impl LocalSource {
 /// The served records of the namespaces that a reader may see.
 fn usage(view: &View, access: &Access) -> Usage {
     let (namespaces, mut sum) = (view.namespaces(), Usage::default());
-    for space in namespaces.under(b"").filter(|space| access.reads(space)) {
+    for space in namespaces.under(b"").filter(|space| access.reads(space) && view.keeps(space)) {
         let served = space.status.open.as_ref().filter(|open| open.is_served(Some(&view.viewer.machine), u64::MAX));
         let usage = served.map_or(space.status.usage, |open| open.usage);
         sum = Usage { records: sum.records + usage.records, bytes: sum.bytes + usage.bytes };
@@ -114,6 +114,10 @@ impl Source for LocalSource {
             Access::All => true,
             access => self.local.state().namespaces().of(key).is_some_and(|space| access.reads(space)),
         }
+    }
+
+    fn check_kept(&self, key: &[u8]) -> Result<(), ReadError> {
+        Ok(self.local.view().check_kept(key)?)
     }
 
     fn applied(&self) -> Result<u64, ReadError> {

@@ -3,14 +3,15 @@
 //! Safety; docs/adr/0006 and 0008. Finds: entries acknowledged before they were synced; a chain that is not checked.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 
-use cinnabar_kv_api::{ChainHead, StateHash};
+use cinnabar_kv::state::Point;
 
 use super::{Invariant, NodeView};
 
-/// Applied points by log index, each with the node that reached it first.
+/// Applied points by log index, each with the first node that reached it and keeps everything.
 #[derive(Default)]
-pub struct OneState(HashMap<u64, (ChainHead, StateHash, String)>);
+pub struct OneState(HashMap<u64, (Arc<Point>, String)>);
 
 impl Invariant for OneState {
     fn name(&self) -> &'static str {
@@ -19,10 +20,12 @@ impl Invariant for OneState {
 
     fn check(&mut self, nodes: &[NodeView]) -> Result<(), String> {
         for node in nodes.iter().filter(|node| node.is_serving) {
-            let (index, head, hash) = (node.point.applied.index, node.point.applied.head, node.point.state_hash);
-            let found = self.0.entry(index).or_insert_with(|| (head, hash, node.name.clone()));
-            let (first_head, first_hash, first) = found;
-            let what = match (*first_head == head, *first_hash == hash) {
+            let index = node.point.applied.index;
+            if node.selection.kept.is_none() {
+                self.0.entry(index).or_insert_with(|| (node.point.clone(), node.name.clone()));
+            }
+            let Some((point, first)) = self.0.get(&index) else { continue };
+            let what = match (point.applied.head == node.point.applied.head, node.has_state(point)) {
                 (true, true) => continue,
                 (false, _) => "two logs",
                 (true, false) => "two states after one log",

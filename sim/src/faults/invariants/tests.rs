@@ -23,6 +23,7 @@ fn voter(host: HostId, term: u64, leads: bool) -> NodeView {
         name: format!("v{id}"),
         life: 1,
         point: Arc::new(point),
+        selection: Default::default(),
         last: LogPoint::default(),
         purged: 0,
         is_held: false,

@@ -14,7 +14,7 @@ use super::talk;
 use crate::local::{Local, LocalOptions};
 use crate::log::{LogEntry, LogPoint};
 use crate::server::resp::{LocalSource, Source};
-use crate::state::Outcome;
+use crate::state::{Outcome, Selection};
 
 /// A copy and its writer.
 pub(super) struct Written {
@@ -25,7 +25,11 @@ pub(super) struct Written {
 
 impl Written {
     pub(super) fn new() -> Self {
-        let local = Local::open(LocalOptions { cache_bytes: 1 << 20, ..LocalOptions::default() }).unwrap();
+        Self::keeping(Selection::default())
+    }
+
+    pub(super) fn keeping(selection: Selection) -> Self {
+        let local = Local::open(LocalOptions { cache_bytes: 1 << 20, selection, ..LocalOptions::default() }).unwrap();
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
         let behind_ms = {
             let (local, clock) = (local.clone(), clock.clone());

@@ -12,6 +12,7 @@ use super::{ask, connect, send, until};
 use crate::config::SocketsConfig;
 use crate::metrics::Metrics;
 use crate::server::resp::{Listeners, serve};
+use crate::state::Selection;
 
 const READER: LocalPeer = LocalPeer { user: 54_321, group: 54_321 };
 
@@ -55,6 +56,18 @@ async fn a_user_sees_only_its_namespaces_and_only_while_it_is_a_reader() {
     }
     node.act("ours", Action::Configure { settings: settings("ours"), expected: 2 });
     assert!(ask(&mut client, "GET service/ours/k").await.starts_with("-NOPERM"));
+}
+
+#[tokio::test]
+async fn an_omitted_namespace_is_an_error_and_never_nil() {
+    let mut node = Written::keeping(Selection { kept: Some(Default::default()), ..Selection::default() });
+    node.begin();
+    node.act("other", Action::Create(settings("other")));
+    let mut client = connect(&node.source, LocalPeer::own());
+    for command in ["GET ", "MGET core ", "EXISTS ", "TTL ", "SCAN 0 MATCH ", "PSUBSCRIBE __keyspace@0__:"] {
+        let answer = ask(&mut client, &format!("{command}service/other/k")).await;
+        assert!(answer.starts_with("-ERR not-kept: "), "{command}: {answer}");
+    }
 }
 
 #[tokio::test]
