@@ -11,11 +11,13 @@ use bytes::Bytes;
 use cinnabar_kv::config::{ReplicaConfig, VoterConfig};
 use cinnabar_kv::formats::Formats;
 use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
+use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::server::resp::Parser;
 use cinnabar_kv::snapshot;
 use cinnabar_kv::state::{Item, Outcome, State};
 use cinnabar_kv::store::{self, Engine, MemoryEngine};
 use cinnabar_kv::table::{Format, Reader, write_line};
+use cinnabar_kv::value_cache::{self, PartKey, ValueCache};
 use cinnabar_kv_api::{ClientId, Command, Entry, Frame, Key, Op, StoreId, Write};
 use cinnabar_runtime::config::{ENV_PREFIX, load_with};
 
@@ -257,4 +259,27 @@ pub fn config(data: &[u8]) -> bool {
         assert!(error.to_string().contains("node.toml"), "the file is named: {error}");
     }
     sound
+}
+
+/// The file of a value cache, after a byte that requests correct checksums in all blocks: it is loaded, and accepts a
+/// value, within its budget.
+pub fn value_cache(data: &[u8]) -> bool {
+    const BUDGET_BYTES: u64 = 16 * 1024;
+    let Some((corrects, file)) = data.split_first() else { return false };
+    let mut file = file.to_vec();
+    for block in file.chunks_exact_mut(256).filter(|_| corrects & 1 == 1) {
+        let checksum = crc32c::crc32c(&block[..43]);
+        block[43..47].copy_from_slice(&checksum.to_le_bytes());
+    }
+    let dir = tempfile::tempdir().expect("a directory");
+    let path = dir.path().join(value_cache::FILE);
+    fs::write(&path, file).expect("a file");
+    let cache = ValueCache::open(dir.path(), BUDGET_BYTES, Metrics::new()).expect("any file opens");
+    let (used, value) = (cache.load(), [b'v'; 1000]);
+    let (key, hash) = (PartKey { namespace: b"n", written: 1, key: b"k", part: 0 }, *blake3::hash(&value).as_bytes());
+    (0..100).for_each(|_| cache.note_miss(&hash));
+    assert!(cache.offer(&key, &hash, &value));
+    assert_eq!(cinnabar_kv::state::ValueSource::get(&cache, &hash).as_deref(), Some(&value[..]));
+    assert!(used.max(fs::metadata(path).expect("a file").len()) <= BUDGET_BYTES);
+    used > 0
 }

@@ -94,6 +94,7 @@ pub fn all() -> Vec<Seed> {
         ("log_file", bodies::log_file, log_file()),
         ("log_entry", bodies::log_entry, log_entry()),
         ("value_file", bodies::value_file, [&b"k\x01\0\x2c\x01\0\0k"[..], &bodies::VALUE].concat()),
+        ("value_cache", bodies::value_cache, [&[1, 1, 100][..], &[0; 254]].concat()),
         ("frame", bodies::frame, frame()),
         ("snapshot_file", bodies::snapshot_file, snapshot_file()),
         ("resp", bodies::resp, COMMANDS.into()),

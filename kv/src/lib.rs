@@ -14,6 +14,7 @@ pub mod config;
 pub mod directory;
 pub mod disk;
 pub mod feed;
+pub mod fetcher;
 pub mod files;
 pub mod formats;
 pub mod gate;
@@ -44,4 +45,5 @@ pub mod table;
 #[cfg(test)]
 mod test_clock;
 pub mod upgrade;
+pub mod value_cache;
 pub mod watch;

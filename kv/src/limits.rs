@@ -111,6 +111,33 @@ pub const SCRUB_HURRY_FACTOR: u64 = 16;
 /// Pause between two passes of the scrub, in milliseconds.
 pub const SCRUB_PAUSE_MS: u64 = 24 * 60 * 60 * 1000;
 
+/// Longest time for which a read waits for one value that a node in cache mode lacks, in milliseconds.
+pub const MISS_MS_MAX: u64 = 3_000;
+/// Longest wait for one peer's answer during that, in milliseconds.
+pub const FETCH_ANSWER_MS_MAX: u64 = 1_000;
+/// Longest wait of that peer for the entry that wrote the value, in milliseconds.
+pub const FETCH_BEHIND_MS_MAX: u64 = 250;
+/// Values that a node fetches at once; further misses wait.
+pub const FETCHES_MAX: usize = 64;
+/// The same limit for the misses of one caller.
+pub const CALLER_FETCHES_MAX: usize = 16;
+/// The same limit for one request.
+pub const REQUEST_FETCHES_MAX: usize = 8;
+/// Records that other nodes fetch from this one at once, for misses and repairs.
+pub const RECORD_READS: MemberLimits = MemberLimits { others_max: 8192, core_max: 512, per_caller_max: 128 };
+/// Time for which a peer that was unreachable or sent wrong bytes is not asked, in milliseconds.
+pub const PEER_SKIPPED_MS: u64 = 1_000;
+/// Time for which such a peer, or one that was behind, is asked last, in milliseconds.
+pub const PEER_AVOIDED_MS: u64 = 30_000;
+/// Time after which the list of peers is made again, in milliseconds.
+pub const PEERS_LISTED_MS: u64 = 5_000;
+/// Keys of other nodes' misses in one message to a downstream.
+pub const HINTS_MAX: usize = 128;
+/// Shortest time between two such messages, in milliseconds.
+pub const HINTS_GAP_MS: u64 = 500;
+/// Longest time for which a start waits until the cached values are found, in milliseconds.
+pub const VALUE_CACHE_LOAD_MS_MAX: u64 = 500;
+
 /// Bytes of changes kept for watches.
 pub const CHANGES_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// Simultaneous connections to the local sockets.
@@ -291,5 +318,7 @@ const _: () = assert!(FRAME_GAP_MS_MAX < TICK_MS && TICK_MS < UPSTREAM_SILENT_MS
 const _: () =
     assert!(SNAPSHOT_REUSE_MS + SNAPSHOT_IDLE_MS_MAX < LOG_HELD_AFTER_MS && LOG_HELD_AFTER_MS < LOG_HELD_MS_MAX);
 const _: () = assert!(SNAPSHOT_GAP_MS < SNAPSHOT_REUSE_MS && DISK_RESERVE_BYTES < SNAPSHOT_RESERVE_BYTES);
+const _: () = assert!(FETCH_BEHIND_MS_MAX < FETCH_ANSWER_MS_MAX && 2 * FETCH_ANSWER_MS_MAX < MISS_MS_MAX);
+const _: () = assert!(FETCHES_MAX + REPAIR_RECORDS < RECORD_READS.per_caller_max);
 const _: () = assert!(MILESTONE_BYTES < FRAME_BYTES_TARGET as u64);
 const _: () = assert!(8 * (PAYLOAD_BYTES_MAX + WRITE_OVERHEAD_BYTES) < CALLER_WRITE_BYTES_MAX);

@@ -4,10 +4,12 @@
 //! The file `CURRENT` in the directory names the state that is served after a restart; it changes only after the new
 //! state is on disk.
 
+mod cached;
+
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
@@ -20,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::changes::ChangeRing;
+use crate::fetcher::Fetcher;
 use crate::files::{read_if_there, replace_file, unless_missing};
 use crate::formats::Formats;
 use crate::limits::{CACHE_BYTES_DEFAULT, REPLAYS_MAX};
@@ -93,6 +96,7 @@ pub struct Local {
     changes: ChangeRing,
     viewer: ArcSwap<Viewer>,
     replays: Arc<Semaphore>,
+    fetcher: OnceLock<Arc<Fetcher>>,
     applied: watch::Sender<u64>,
     serving: AtomicBool,
     wrong: AtomicBool,
@@ -224,6 +228,7 @@ impl Local {
             changes: changes.unwrap_or_else(|| ChangeRing::new(applied)),
             viewer: ArcSwap::from_pointee(Machine::default().into()),
             replays: Arc::new(Semaphore::new(REPLAYS_MAX)),
+            fetcher: OnceLock::new(),
             applied: watch::Sender::new(applied),
             serving: AtomicBool::new(applied > 0 && !wrong),
             wrong: AtomicBool::new(wrong),
@@ -270,7 +275,7 @@ impl Local {
 
     /// The namespaces, as this node serves them.
     pub fn view(&self) -> View {
-        View { state: self.state(), viewer: self.viewer.load_full() }
+        View { state: self.state(), viewer: self.viewer.load_full(), collector: None }
     }
 
     /// Sets the name and attributes that decide this node's stage in a rollout.
@@ -415,6 +420,9 @@ impl Local {
         let mut writer = self.writer.lock();
         fresh.formats = writer.formats.clone();
         *writer = fresh;
+        if let Some(fetcher) = self.fetcher() {
+            state.set_value_source(fetcher.cache().clone());
+        }
         let old = self.changes.restart_with(header.index, || self.current.swap(state));
         // The committed index of another store says nothing about this one.
         self.committed.store(header.index, Ordering::Release);

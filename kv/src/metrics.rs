@@ -19,6 +19,7 @@ const LIMITS: &[&str] = &[
     "write_streams",
     "downstreams",
     "snapshots",
+    "record_reads",
 ];
 
 /// Every metric of the store.
@@ -62,6 +63,14 @@ pub const METRICS: &[MetricSpec] = &[
         "Redis clients whose cache was emptied, or whose subscription was ended",
     ),
     ("cinnabar_kv_cache_misses_total", &[], "Reads that reached the storage engine"),
+    ("cinnabar_kv_value_cache_requests_total", &[("result", &["hit", "miss"])], "Reads of values in cache mode"),
+    ("cinnabar_kv_value_cache_bytes", &[], "Bytes of the cached values on disk"),
+    ("cinnabar_kv_value_cache_warmed_total", &[], "Values that were cached because another node missed them"),
+    (
+        "cinnabar_kv_value_cache_fetches_failed_total",
+        &[("reason", &["unreachable", "busy", "behind", "trimmed", "not-stored", "wrong"])],
+        "Failed attempts to fetch a value",
+    ),
     ("cinnabar_store_size_bytes", &[], "Bytes of the state on disk"),
     ("cinnabar_store_live_bytes", &[], "Bytes of live keys and values"),
     ("cinnabar_store_pending_bytes", &[], "Bytes applied and not yet in the engine"),
@@ -117,6 +126,10 @@ cinnabar_runtime::metric_handles! {
     local_evicted: Counter = counter!("cinnabar_kv_local_connections_closed_total", "reason" => "evicted"),
     local_refused: Counter = counter!("cinnabar_kv_local_connections_closed_total", "reason" => "refused"),
     cache_misses: Counter = counter!("cinnabar_kv_cache_misses_total"),
+    value_cache_hits: Counter = counter!("cinnabar_kv_value_cache_requests_total", "result" => "hit"),
+    value_cache_misses: Counter = counter!("cinnabar_kv_value_cache_requests_total", "result" => "miss"),
+    value_cache_bytes: Gauge = gauge!("cinnabar_kv_value_cache_bytes"),
+    value_cache_warmed: Counter = counter!("cinnabar_kv_value_cache_warmed_total"),
     store_bytes: Gauge = gauge!("cinnabar_store_size_bytes"),
     live_bytes: Gauge = gauge!("cinnabar_store_live_bytes"),
     pending_bytes: Gauge = gauge!("cinnabar_store_pending_bytes"),
@@ -151,6 +164,11 @@ impl Metrics {
     /// Counts a received frame by its result.
     pub fn frame(&self, result: &'static str) {
         counter!("cinnabar_replica_frames_total", "result" => result).increment(1);
+    }
+
+    /// Counts a failed attempt to fetch a value.
+    pub fn fetch_failed(&self, reason: &'static str) {
+        counter!("cinnabar_kv_value_cache_fetches_failed_total", "reason" => reason).increment(1);
     }
 
     /// Counts a Redis client that must read everything again.

@@ -5,6 +5,7 @@
 //! Invariant: all reads with one [`At`] see one table; if its versions are no longer stored, they fail.
 
 mod access;
+mod collector;
 mod history;
 mod kept;
 mod maintenance;
@@ -18,6 +19,7 @@ use bytes::Bytes;
 use cinnabar_kv_api::namespace::Machine;
 
 pub use self::access::{Access, Denied, LocalUser};
+pub use self::collector::{Collector, MissError};
 pub use self::history::{DiffPage, DiffPosition, Difference};
 pub use self::kept::{NotKept, keep_the_same};
 pub use self::scan::{Chunk, Page, PageRequest};
@@ -57,12 +59,22 @@ pub enum ViewError {
     /// This node does not keep the namespace.
     #[error(transparent)]
     NotKept(#[from] NotKept),
+    /// A node in cache mode could not fetch a value.
+    #[error("cache-miss: the value is not on this node, and {0}")]
+    Miss(#[from] MissError),
     /// A scan of other records failed.
     #[error(transparent)]
     Scan(#[from] ScanError),
     /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
+}
+
+impl ViewError {
+    /// Must a node in cache mode fetch the value first?
+    pub fn is_absent(&self) -> bool {
+        matches!(self, Self::Store(StoreError::Absent(_)))
+    }
 }
 
 /// Result of reading a key of a namespace.
@@ -98,6 +110,8 @@ pub struct View {
     pub state: Arc<State>,
     /// The node.
     pub viewer: Arc<Viewer>,
+    /// Set for one request on a node in cache mode.
+    pub collector: Option<Arc<Collector>>,
 }
 
 /// A namespace after one entry, and the state of it that is read.
@@ -136,6 +150,17 @@ impl View {
             (found.record, found.expires_ms) = (Some(Record { mod_index: written, value }), expires_ms);
         }
         Ok(found)
+    }
+
+    /// As [`View::get`], but returns the index and the version, which may be a deletion; reads no long value.
+    ///
+    /// # Errors
+    /// As [`View::get`].
+    pub fn version(&self, key: &[u8], at: At) -> Result<(u64, Option<Version>), ViewError> {
+        let tip = self.state.tip();
+        let (index, reading) = self.reading(&tip, key, at)?;
+        let Some(reading) = reading else { return Ok((index, None)) };
+        Ok((index, reading.resolve(&key[reading.space.prefix.len()..], version_in(&tip, key)?)?))
     }
 
     /// The index that `at` means, and the reading of the namespace that `key` is inside of, if there is one.
@@ -185,9 +210,14 @@ impl View {
         key: &[u8],
         blob: &Blob,
     ) -> Result<Bytes, ViewError> {
-        let part = |part| {
-            let record = self.state.get_in(snapshot, &space.part(written, key, part))?;
-            Ok(record.ok_or_else(|| self.gone(space))?.value)
+        let part = |part| -> Result<Bytes, ViewError> {
+            let stored = space.part(written, key, part);
+            let read = || self.state.get_in(snapshot, &stored).map(|record| record.map(|record| record.value));
+            let value = match &self.collector {
+                Some(collector) => collector.read(&stored, read)?,
+                None => read()?,
+            };
+            value.ok_or_else(|| self.gone(space))
         };
         match blob {
             Blob::Inline(bytes) => Ok(bytes.clone()),

@@ -282,7 +282,9 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
         turn += 1;
         if turn.is_multiple_of(purge_interval) {
             core.snapshots.remove_idle();
-            let log_keep_bytes = worth_keeping(log_keep_bytes, core.local.point().record_bytes);
+            // The live bytes include the values that a node in cache mode is meant not to store.
+            let live_bytes = if core.local.fetcher().is_some() { 0 } else { core.local.point().record_bytes };
+            let log_keep_bytes = worth_keeping(log_keep_bytes, live_bytes);
             if let Some(voter) = &core.voter
                 && let Err(error) = voter.purge(log_keep_bytes).await
             {
@@ -501,6 +503,8 @@ impl EmbeddedReplica {
             metrics: node.metrics.clone(),
         })
         .map_err(failed)?;
+        let cache = replica.open_value_cache(&common.data_dir, conf.value_cache_bytes.0).await;
+        cache.map_err(|error| failed(format!("{}: value cache: {error}", common.data_dir.display())))?;
         let witness = replica.clone();
         let source = Source {
             local: local.clone(),

@@ -103,7 +103,7 @@ async fn attempt(node: &Node, core: &Core, state: &Arc<State>) -> String {
 }
 
 async fn fetch(mut client: ReplicationClient<Channel>, key: Bytes) -> Result<(Bytes, Record), tonic::Status> {
-    let copy = client.read_record(ReadRecordRequest { key: key.clone() }).await?.into_inner();
+    let copy = client.read_record(ReadRecordRequest { key: key.clone(), ..Default::default() }).await?.into_inner();
     Ok((key, Record { mod_index: copy.mod_index, value: copy.value }))
 }
 

@@ -6,6 +6,7 @@
 //! one store, and changes to another only by an operator's command or a history that the authority signed
 //! (`replica/history.rs`).
 
+mod cache;
 mod discovery;
 mod history;
 mod join;
@@ -569,7 +570,8 @@ impl Replica {
         let store_id = self.verifier.store_id().map_or(Bytes::new(), |id| id.to_bytes());
         let chain_head = if applied.index > 0 { applied.head.to_bytes() } else { Bytes::new() };
         let below_tier = self.discovery.below_tier(self.follows_relay());
-        let request = TailRequest { store_id, after_index: applied.index, chain_head, below_tier };
+        let wants_missed = self.local.fetcher().is_some();
+        let request = TailRequest { store_id, after_index: applied.index, chain_head, wants_missed, below_tier };
         let silent = Duration::from_millis(UPSTREAM_SILENT_MS_MAX);
         let frames = match tokio::time::timeout(silent, client.tail(request)).await {
             Ok(Ok(frames)) => frames.into_inner(),
@@ -604,6 +606,9 @@ impl Replica {
                         }
                     }
                 }
+            }
+            if let Some(fetcher) = self.local.fetcher().filter(|_| !message.missed.is_empty()) {
+                fetcher.warm(&self.local.state(), &message.missed);
             }
             let now = self.env.clock.unix_ms();
             let behind = self.local.behind_ms(now);
@@ -689,6 +694,9 @@ impl Replica {
             }
             self.accept(&checkpoint, frame.checkpoint, true)?;
             return Ok(false);
+        }
+        if let Some(fetcher) = self.local.fetcher() {
+            fetcher.keep_written(self.local.selection(), &entries);
         }
         let agrees = self.local.apply_if(&entries, &checkpoint).map_err(|error| {
             if let StoreError::Newer { .. } = error {

@@ -5,6 +5,7 @@ pub mod access;
 mod authority_filter;
 mod cluster;
 mod dispatch;
+mod hints;
 pub mod http;
 mod kv;
 mod leader;
@@ -96,7 +97,7 @@ pub async fn serve_tcp(
         .add_service(bounded!(WritesServer::new(writes::WritesService::new(kv.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(KvServer::from_arc(kv), MESSAGE_BYTES_MAX))
         .add_service(bounded!(NamespacesServer::from_arc(spaces), MESSAGE_BYTES_MAX))
-        .add_service(bounded!(ReplicationServer::new(ReplicationService { node: node.clone() }), MESSAGE_BYTES_MAX))
+        .add_service(bounded!(ReplicationServer::new(ReplicationService::new(node.clone())), MESSAGE_BYTES_MAX))
         .add_service(bounded!(ClusterServer::new(cluster::ClusterService { node: node.clone() }), MESSAGE_BYTES_MAX))
         .add_service(rollouts.max_decoding_message_size(rollouts::REQUEST_BYTES_MAX))
         .add_service(bounded!(RaftServer::new(raft::RaftService::new(node)), RAFT_MESSAGE_BYTES_MAX))
@@ -183,6 +184,7 @@ impl From<ViewError> for Status {
         match error {
             ViewError::Gone { .. } | ViewError::Behind { .. } => Self::out_of_range(error.to_string()),
             ViewError::NotKept(error) => error.into(),
+            ViewError::Miss(_) => Self::unavailable(error.to_string()),
             ViewError::Scan(error) => error.into(),
             ViewError::Store(error) => ReadError::from(error).into(),
         }

@@ -124,6 +124,9 @@ impl quick_cache::Weighter<ValueHash, Bytes> for Weigher {
 pub trait ValueSource: Send + Sync + std::fmt::Debug {
     /// The value with this hash, if it is on this machine. The caller verifies it.
     fn get(&self, hash: &ValueHash) -> Option<Bytes>;
+
+    /// Counts a read of such a value that was answered, from this source or from the memory in front of it.
+    fn note_hit(&self, hash: &ValueHash);
 }
 
 /// Result of reading a key.
@@ -258,6 +261,11 @@ impl State {
             },
             _ => self.value(snapshot, key, entry)?,
         };
+        if let Value::Long { hash, place: Place::Absent, .. } = entry.value
+            && let Some(source) = self.source.get()
+        {
+            source.note_hit(hash);
+        }
         Ok(Some(Record { mod_index: entry.mod_index, value }))
     }
 

@@ -13,8 +13,8 @@ use bytes::Bytes;
 use cinnabar_kv_api::limits::{SCAN_BYTES_MAX, SERVICE_PREFIX};
 use cinnabar_kv_api::proto::watch_response::Message;
 use cinnabar_kv_api::{namespace, proto};
-use cinnabar_runtime::simulation;
 use cinnabar_runtime::threads::blocking;
+use cinnabar_runtime::{Caller, simulation};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use crate::changes::After;
 use crate::limits::TICK_MS;
 use crate::local::Local;
-use crate::namespaces::{Access, View, ViewError, keep_the_same};
+use crate::namespaces::{Access, Collector, View, ViewError, keep_the_same};
 use crate::state::Changes;
 use crate::state::namespace::{Cause, Change, Namespace};
 
@@ -37,15 +37,22 @@ pub struct Watch {
     local: Arc<Local>,
     /// Shared with the thread that reads the history, so that a cancelled call loses nothing.
     cursor: Arc<Mutex<Cursor>>,
+    /// The caller whose share of fetches this watch uses.
+    caller: Caller,
     applied: watch::Receiver<u64>,
     opened_at: Instant,
     progress_at: Instant,
 }
 
+#[derive(Clone)]
 struct Cursor {
     local: Arc<Local>,
     access: Access,
     prefix: Bytes,
+    /// The values of namespaces are not read, and empty in the events.
+    keys_only: bool,
+    /// Set during a step on a node in cache mode.
+    collector: Option<Arc<Collector>>,
     origin: proto::Origin,
     /// All changes up to this index are delivered, or in `ready`.
     position: u64,
@@ -60,12 +67,14 @@ struct Cursor {
     has_ended: bool,
 }
 
+#[derive(Clone)]
 enum Queued {
     Core(Arc<Changes>),
     Namespace(Arc<Namespace>, Change),
 }
 
 /// Delivers the versions of one write, or those of all loads of a publish.
+#[derive(Clone)]
 struct Replay {
     space: Arc<Namespace>,
     index: u64,
@@ -107,6 +116,8 @@ impl Watch {
             local: local.clone(),
             access,
             prefix: request.prefix,
+            keys_only: false,
+            collector: None,
             origin: if is_ours { ours } else { request.origin.unwrap_or_default() },
             position,
             queue: VecDeque::new(),
@@ -117,7 +128,19 @@ impl Watch {
             has_ended: false,
         };
         let applied = local.changes().watch();
-        Self { local, cursor: Arc::new(Mutex::new(cursor)), applied, opened_at, progress_at }
+        let caller = Caller::Local(u32::MAX);
+        Self { local, cursor: Arc::new(Mutex::new(cursor)), caller, applied, opened_at, progress_at }
+    }
+
+    /// Names the reader, for the limits of a node in cache mode.
+    pub fn for_caller(self, caller: Caller) -> Self {
+        Self { caller, ..self }
+    }
+
+    /// Leaves the values of namespaces out of the events.
+    pub fn keys_only(self) -> Self {
+        self.cursor.lock().keys_only = true;
+        self
     }
 
     /// Ends the watch with `Resync` if the store had not committed its position when it was opened. That is known once
@@ -164,7 +187,9 @@ impl Watch {
                 }
                 cursor.reads_disk()
             };
-            let has_moved = if reads_disk {
+            let has_moved = if self.local.fetcher().is_some() {
+                self.step_and_fetch().await?
+            } else if reads_disk {
                 let (turn, cursor) = (self.local.replay_turn().await, self.cursor.clone());
                 blocking(move || (cursor.lock().step(), turn).0).await.ok()?
             } else {
@@ -173,6 +198,27 @@ impl Watch {
             if !has_moved {
                 let _ = tokio::time::timeout_at(self.progress_at, self.applied.changed()).await;
             }
+        }
+    }
+
+    /// A step on a node in cache mode: a copy of the cursor makes it, again if values were absent. A value that cannot
+    /// be fetched ends the watch, because a watch that waited would seem to be current.
+    async fn step_and_fetch(&self) -> Option<bool> {
+        let view = self.local.collecting_view();
+        loop {
+            let mut next = Cursor { collector: view.collector.clone(), ..Cursor::clone(&self.cursor.lock()) };
+            let (has_moved, next) = if next.reads_disk() {
+                let turn = self.local.replay_turn().await;
+                blocking(move || ((next.step(), next), turn).0).await.ok()?
+            } else {
+                (next.step(), next)
+            };
+            match self.local.fetch_absent(&view, &self.caller).await {
+                Ok(true) => continue,
+                Ok(false) => *self.cursor.lock() = Cursor { collector: None, ..next },
+                Err(error) => self.cursor.lock().end(error.into()),
+            }
+            return Some(has_moved);
         }
     }
 }
@@ -225,7 +271,7 @@ impl Cursor {
         if self.replay.is_none() && self.queue.is_empty() {
             self.fill()?;
         }
-        let view = self.local.view();
+        let view = View { collector: self.collector.clone(), ..self.local.view() };
         self.check(&view)?;
         while self.ready.is_none()
             && self.replay.is_none()
@@ -241,7 +287,7 @@ impl Cursor {
             }
         }
         if let Some(mut replay) = self.replay.take() {
-            let events = replay.events(&view, &self.prefix)?;
+            let events = replay.events(&view, &self.prefix, self.keys_only)?;
             view.check_history(&replay.space, self.position)?;
             let more = !replay.is_done();
             if replay.has_begun && !more {
@@ -362,7 +408,7 @@ impl Replay {
     }
 
     /// The next events under a prefix, of at most one load.
-    fn events(&mut self, view: &View, prefix: &[u8]) -> Result<Vec<proto::Event>, ViewError> {
+    fn events(&mut self, view: &View, prefix: &[u8], keys_only: bool) -> Result<Vec<proto::Event>, ViewError> {
         let (space, gone) = (&*self.space, || ViewError::Gone { oldest: self.index });
         if self.keys.is_empty() && self.written < self.last_written {
             let (load, change) = view.changes(space, self.written, 1)?.pop().ok_or_else(gone)?;
@@ -378,7 +424,11 @@ impl Replay {
             }
             let version = view.written(space, &key, self.written)?.ok_or_else(gone)?;
             let version = if self.is_undo { view.written(space, &key, version.previous)? } else { Some(version) };
-            let value = version.map(|version| view.value(space, &key, &version)).transpose()?.flatten();
+            let value = match version {
+                Some(version) if keys_only => version.value.map(|_| Bytes::new()),
+                Some(version) => view.value(space, &key, &version)?,
+                None => None,
+            };
             bytes += value.as_ref().map_or(0, Bytes::len);
             events.push(event(full, value));
         }

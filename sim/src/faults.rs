@@ -6,6 +6,7 @@
 //! shortened ([`shrink`]) and printed. docs/simulation.md explains how to repeat a failure, and the limits of the
 //! simulation.
 
+mod cached;
 mod certificates;
 mod child;
 mod clients;
@@ -89,6 +90,9 @@ impl FaultsArgs {
         let with_authority = self.with_authority || planted.is_some_and(Defect::is_of_services);
         let mut input = if with_authority { Input::with_authority(seed) } else { Input::of(seed) };
         input.config.namespaces |= planted.is_some_and(Defect::is_of_namespaces);
+        if planted == Some(Defect::FetchNotVerified) {
+            input.config = input.config.with_cache();
+        }
         input
     }
 }

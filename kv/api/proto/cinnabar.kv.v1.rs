@@ -3339,6 +3339,12 @@ pub struct ReadRecordRequest {
     /// The stored key.
     #[prost(bytes = "bytes", tag = "1")]
     pub key: ::prost::bytes::Bytes,
+    /// Log index for which the node waits briefly.
+    #[prost(uint64, tag = "2")]
+    pub at_least: u64,
+    /// A client of the caller has missed the value: the node may pass the key on in `TailResponse.missed`.
+    #[prost(bool, tag = "3")]
+    pub is_miss: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadRecordResponse {
@@ -3365,6 +3371,9 @@ pub struct TailRequest {
     /// Chain head at after_index, 32 bytes; empty when after_index is 0.
     #[prost(bytes = "bytes", tag = "3")]
     pub chain_head: ::prost::bytes::Bytes,
+    /// The caller is in cache mode, and wants `TailResponse.missed`.
+    #[prost(bool, tag = "5")]
+    pub wants_missed: bool,
     /// Unless 0: only a voter, or a relay of a lower tier than this, may feed the caller. Others answer UNAVAILABLE.
     #[prost(uint32, tag = "4")]
     pub below_tier: u32,
@@ -3377,6 +3386,9 @@ pub struct TailResponse {
     /// Names of the nodes between a voter and the sender, sender last. For display only, not verified.
     #[prost(string, repeated, tag = "2")]
     pub path: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Stored keys of values that other nodes have lately fetched from the sender. Only a hint, not verified.
+    #[prost(bytes = "bytes", repeated, tag = "3")]
+    pub missed: ::prost::alloc::vec::Vec<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SnapshotRequest {
@@ -3544,8 +3556,9 @@ pub mod replication_client {
                 .insert(GrpcMethod::new("cinnabar.kv.v1.Replication", "Snapshot"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Returns one record as it is stored, for a node whose own copy is damaged. The caller verifies it with its own
-        /// digest. NOT_FOUND: the key does not exist here. DATA_LOSS: this copy is damaged, too.
+        /// Returns one record as it is stored, for a node whose own copy is damaged, or that is in cache mode. The caller
+        /// verifies it with its own digest. NOT_FOUND: the key does not exist here. DATA_LOSS: this copy is damaged, too.
+        /// FAILED_PRECONDITION: this node does not store the value. DEADLINE_EXCEEDED: `at_least` was not reached.
         pub async fn read_record(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadRecordRequest>,
@@ -3636,8 +3649,9 @@ pub mod replication_server {
             &self,
             request: tonic::Request<super::SnapshotRequest>,
         ) -> std::result::Result<tonic::Response<Self::SnapshotStream>, tonic::Status>;
-        /// Returns one record as it is stored, for a node whose own copy is damaged. The caller verifies it with its own
-        /// digest. NOT_FOUND: the key does not exist here. DATA_LOSS: this copy is damaged, too.
+        /// Returns one record as it is stored, for a node whose own copy is damaged, or that is in cache mode. The caller
+        /// verifies it with its own digest. NOT_FOUND: the key does not exist here. DATA_LOSS: this copy is damaged, too.
+        /// FAILED_PRECONDITION: this node does not store the value. DEADLINE_EXCEEDED: `at_least` was not reached.
         async fn read_record(
             &self,
             request: tonic::Request<super::ReadRecordRequest>,

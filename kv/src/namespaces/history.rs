@@ -109,8 +109,9 @@ impl View {
                 let Some(after) = self.committed(space, &key, to)?.filter(|it| it.written == index) else { continue };
                 let before = self.edit(space, &key, self.committed(space, &key, from)?)?;
                 let after = self.edit(space, &key, Some(after))?;
+                // Equal values count, too: a node in cache mode holds all that it compares.
+                bytes += before.bytes() + after.bytes();
                 if before != after {
-                    bytes += before.bytes() + after.bytes();
                     differences.push(Difference { before, after });
                 }
             }

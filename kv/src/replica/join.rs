@@ -68,7 +68,7 @@ mod tests {
 
     #[test]
     fn waiting_frames_are_taken_up_to_the_limit_or_an_error_and_nothing_is_lost() {
-        let message = |frame| Ok(TailResponse { frame, path: Vec::new() });
+        let message = |frame| Ok(TailResponse { frame, ..Default::default() });
         let third = frame(0, 1, FRAME_BYTES_TARGET / 3);
         let messages = [message(third.clone()), message(third.clone()), Err(Status::unavailable("ended"))];
         let mut stream = futures::stream::iter(messages).chain(futures::stream::pending()).peekable();
@@ -81,7 +81,8 @@ mod tests {
     #[test]
     fn tiny_frames_in_padded_messages_keep_no_memory_and_do_not_hold_the_thread() {
         let padded = Bytes::from(vec![1; FRAME_BYTES_TARGET]);
-        let endless = futures::stream::repeat_with(|| Ok(TailResponse { frame: padded.slice(..1), path: Vec::new() }));
+        let endless =
+            futures::stream::repeat_with(|| Ok(TailResponse { frame: padded.slice(..1), ..Default::default() }));
         let frames = waiting(Bytes::new(), &mut endless.peekable());
         assert_eq!(frames.len(), JOINED_FRAMES_MAX);
         assert!(padded.is_unique(), "a frame keeps its message");

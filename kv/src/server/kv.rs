@@ -195,7 +195,7 @@ impl Kv for KvService {
     async fn get(&self, request: Request<proto::GetRequest>) -> Result<Response<proto::GetResponse>, Status> {
         let started = self.node.env.clock.now();
         let core = self.core()?;
-        let (access, request) = (access_of(&request), request.into_inner());
+        let (caller, access, request) = (Caller::of(&request), access_of(&request), request.into_inner());
         // The namespace's readers may be newer than this node's copy.
         let (key, wait_ms) = (request.key.clone(), request.wait_ms);
         let check = async |at_least| {
@@ -223,12 +223,15 @@ impl Kv for KvService {
         check(request.at_least).await?;
         self.wait(&core.local, request.at_least.max(request.at_index), request.wait_ms).await?;
         let (view, at) = (core.local.view(), at(request.at_index, &request.key)?);
-        let found = if namespace::split(&request.key).is_some() && request.key.len() <= KEY_BYTES_MAX {
+        let (found, view) = if namespace::split(&request.key).is_some() && request.key.len() <= KEY_BYTES_MAX {
             core.local.check_serving()?;
-            view.get(&request.key, at)?
+            match view.get(&request.key, at) {
+                Err(error) if error.is_absent() => Box::pin(core.local.get_or_fetch(&request.key, at, &caller)).await?,
+                found => (found?, view),
+            }
         } else {
             let read = core.local.get(&request.key)?;
-            Found { record: read.record, expires_ms: 0, index: read.applied_index }
+            (Found { record: read.record, expires_ms: 0, index: read.applied_index }, view)
         };
         let (stamp, expires_ms) = (Some(self.stamp(&core.local, &view, found.index)), found.expires_ms);
         let answer = match found.record {
@@ -248,7 +251,7 @@ impl Kv for KvService {
         check_prefix(&request.prefix)?;
         self.wait(&core.local, request.at_least.max(request.at_index), request.wait_ms).await?;
         core.local.check_serving()?;
-        let view = core.local.view();
+        let view = core.local.collecting_view();
         access.check_prefix(&view.namespaces(), &request.prefix)?;
         let limit = if request.limit == 0 { SCAN_RECORDS_MAX } else { request.limit.min(SCAN_RECORDS_MAX) };
         let mut wanted = PageRequest {
@@ -259,25 +262,33 @@ impl Kv for KvService {
             records_max: limit as usize,
             bytes_max: SCAN_BYTES_MAX,
         };
-        let token = self.position(&view, caller, wanted.includes_core(&access), &request.token)?;
+        let token = self.position(&view, caller.clone(), wanted.includes_core(&access), &request.token)?;
         if !token.after.is_empty() && !token.after.starts_with(&wanted.prefix) {
             return Err(ScanError::Lost.into());
         }
         let at_index = if request.at_index == 0 { token.index } else { request.at_index };
         wanted.at = if wanted.at == At::Tip { At::Served(at_index) } else { wanted.at };
         wanted.after = token.after.clone();
-        let (read, scan, now) = (view.clone(), token.scan, self.node.env.clock.unix_ms());
-        let page = blocking(move || {
-            let PageRequest { prefix, after, records_max, bytes_max, .. } = &wanted;
-            let page_of = if wanted.keys_only { State::scan_keys } else { State::scan_page };
-            let core = || page_of(&read.state, scan, now, prefix, after, *records_max, *bytes_max);
-            let page = read.page(&access, &wanted, core);
-            if !matches!(&page, Ok(page) if page.next.is_some()) {
-                read.state.close_scan(scan);
+        let (scan, now) = (token.scan, self.node.env.clock.unix_ms());
+        let page = loop {
+            let (read, access, wanted) = (view.clone(), access.clone(), wanted.clone());
+            let page = blocking(move || {
+                let PageRequest { prefix, after, records_max, bytes_max, .. } = &wanted;
+                let page_of = if wanted.keys_only { State::scan_keys } else { State::scan_page };
+                let core = || page_of(&read.state, scan, now, prefix, after, *records_max, *bytes_max);
+                read.page(&access, &wanted, core)
+            });
+            let page = page.await.map_err(|error| Status::internal(error.to_string()))?;
+            match core.local.fetch_absent(&view, &caller).await {
+                Ok(true) => {}
+                Ok(false) => break page,
+                Err(error) => break Err(error),
             }
-            page
-        });
-        let page = match page.await.map_err(|error| Status::internal(error.to_string()))? {
+        };
+        if !matches!(&page, Ok(page) if page.next.is_some()) {
+            view.state.close_scan(scan);
+        }
+        let page = match page {
             Err(ViewError::Gone { .. }) if request.at_index == 0 => return Err(ScanError::Lost.into()),
             page => page?,
         };
@@ -307,9 +318,9 @@ impl Kv for KvService {
         access.check_prefix(&core.local.state().namespaces(), &request.prefix)?;
         core.local.view().check_kept(&request.prefix)?;
         let busy = |full| Status::resource_exhausted(format!("watches: {full}; end one, or raise callers.watches_max"));
-        let permit = self.watches.try_admit(caller).inspect_err(|_| count_limited("watches")).map_err(busy)?;
+        let permit = self.watches.try_admit(caller.clone()).inspect_err(|_| count_limited("watches")).map_err(busy)?;
         self.node.metrics.watchers.increment(1.0);
-        let watch = Watch::open(core.local.clone(), access, request);
+        let watch = Watch::open(core.local.clone(), access, request).for_caller(caller);
         let (node, local) = (self.node.clone(), core.local.clone());
         let state = Watching { node, local, watch, has_begun: false, _permit: permit };
         Ok(Response::new(Box::pin(futures::stream::unfold(Some(state), |state| async move {

@@ -77,24 +77,30 @@ impl NamespacesService {
         task.await.map_err(|error| Status::internal(error.to_string()))?
     }
 
-    /// Reads this node's copy off the async threads, once it has applied `at_least`.
+    /// Reads this node's copy off the async threads, once it has applied `at_least`. A node in cache mode repeats the
+    /// read after it has fetched values, each time with the applied index of the first.
     async fn read<T: Send + 'static>(
         &self,
         caller: Caller,
         at_least: u64,
-        read: impl FnOnce(&View) -> Result<T, Status> + Send + 'static,
+        read: impl Fn(&View, u64) -> Result<T, Status> + Send + Sync + 'static,
     ) -> Result<Response<T>, Status> {
         let local = &self.node.core().ok_or_else(unassigned)?.local;
         local.wait_for(at_least, Duration::from_millis(AT_LEAST_WAIT_MS_DEFAULT.into())).await?;
         local.check_serving()?;
         let busy = |full| Status::resource_exhausted(format!("reads of namespaces' history: {full}"));
-        let permit = self.reads.try_admit(caller).inspect_err(|_| count_limited("history_reads")).map_err(busy)?;
-        let view = local.view();
-        off_thread(move || {
-            let _permit = permit;
-            read(&view).map(Response::new)
-        })
-        .await
+        let permit =
+            self.reads.try_admit(caller.clone()).inspect_err(|_| count_limited("history_reads")).map_err(busy)?;
+        let view = local.collecting_view();
+        let (index, shared) = (view.state.applied_index(), Arc::new((read, view.clone(), permit)));
+        loop {
+            let shared = shared.clone();
+            // Moves the whole `Arc`, so the thread holds the permit.
+            let result = off_thread(move || (shared.0)(&shared.1, index)).await;
+            if !local.fetch_absent(&view, &caller).await? {
+                return result.map(Response::new);
+            }
+        }
     }
 
     /// Creates a namespace, or changes its settings.
@@ -148,7 +154,7 @@ impl Namespaces for NamespacesService {
         request: Request<proto::ListNamespacesRequest>,
     ) -> Result<Response<proto::ListNamespacesResponse>, Status> {
         let (caller, access, request) = (Caller::of(&request), access_of(&request), request.into_inner());
-        self.read(caller, request.at_least, move |view| list(view, &access, &request.name)).await
+        self.read(caller, request.at_least, move |view, _| list(view, &access, &request.name)).await
     }
 
     async fn publish(
@@ -170,18 +176,18 @@ impl Namespaces for NamespacesService {
         request: Request<proto::HistoryOfRequest>,
     ) -> Result<Response<proto::HistoryOfResponse>, Status> {
         let (caller, access, request) = (Caller::of(&request), access_of(&request), request.into_inner());
-        self.read(caller, request.at_least, move |view| {
+        self.read(caller, request.at_least, move |view, applied| {
             let space = readable(view, &access, &request.namespace)?;
-            history::history(view, &space, &request)
+            history::history(view, &space, applied, &request)
         })
         .await
     }
 
     async fn diff(&self, request: Request<proto::DiffRequest>) -> Result<Response<proto::DiffResponse>, Status> {
         let (caller, access, request) = (Caller::of(&request), access_of(&request), request.into_inner());
-        self.read(caller, request.from_index.max(request.to_index), move |view| {
+        self.read(caller, request.from_index.max(request.to_index), move |view, applied| {
             let space = readable(view, &access, &request.namespace)?;
-            history::diff(view, &space, &request)
+            history::diff(view, &space, applied, &request)
         })
         .await
     }

@@ -1,6 +1,7 @@
 //! Tails and snapshots for the nodes that follow this one.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv_api::proto::replication_server::Replication;
@@ -9,22 +10,35 @@ use cinnabar_kv_api::proto::{
     TailRequest, TailResponse,
 };
 use cinnabar_kv_api::{ChainHead, StoreId, history};
-use cinnabar_runtime::Caller;
+use cinnabar_runtime::{Caller, Members};
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::access::caller;
+use super::hints::{Hints, Missed};
 use super::unassigned;
 use crate::feed::{Downstream, FeedError};
-use crate::limits::STORED_KEY_BYTES_MAX;
+use crate::limits::{FETCH_BEHIND_MS_MAX, RECORD_READS, STORED_KEY_BYTES_MAX};
 use crate::local::ReadError;
+use crate::metrics::count_limited;
 use crate::node::{Core, Node};
 use crate::relays::may_feed;
 use crate::snapshot_files::decode_selection;
+use crate::store::StoreError;
+use crate::value_cache::PartKey;
 
 /// gRPC service for tails and snapshots.
 pub struct ReplicationService {
-    pub(super) node: Arc<Node>,
+    node: Arc<Node>,
+    reads: Members,
+    missed: Arc<Missed>,
+}
+
+impl ReplicationService {
+    /// Creates the service for this node.
+    pub fn new(node: Arc<Node>) -> Self {
+        Self { node, reads: Members::new(RECORD_READS), missed: Arc::default() }
+    }
 }
 
 impl From<FeedError> for Status {
@@ -80,6 +94,7 @@ struct Tailing {
     node: Arc<Node>,
     core: Arc<Core>,
     downstream: Downstream,
+    hints: Option<Hints>,
 }
 
 impl Tailing {
@@ -91,7 +106,8 @@ impl Tailing {
         }
         let mut path = self.core.replica.as_ref().map_or(Vec::new(), |replica| replica.path());
         path.push(self.node.name().to_string());
-        Ok(Some(TailResponse { frame: frame?, path }))
+        let missed = self.hints.as_mut().map(Hints::take).unwrap_or_default();
+        Ok(Some(TailResponse { frame: frame?, path, missed }))
     }
 }
 
@@ -108,7 +124,8 @@ impl Replication for ReplicationService {
         check_votes(&core)?;
         check_tier(&core, request.below_tier)?;
         let downstream = core.feed.subscribe(caller, store_id, request.after_index, head)?;
-        let tailing = Tailing { node: self.node.clone(), core, downstream };
+        let hints = request.wants_missed.then(|| Hints::new(self.missed.clone()));
+        let tailing = Tailing { node: self.node.clone(), core, hints, downstream };
         // Frames are pulled, never pushed: those for a slow reader wait in the log, not in memory.
         let frames = futures::stream::try_unfold(tailing, |mut tailing| async move {
             Ok(tailing.next().await?.map(|message| (message, tailing)))
@@ -134,12 +151,26 @@ impl Replication for ReplicationService {
 
     async fn read_record(&self, request: Request<ReadRecordRequest>) -> Result<Response<ReadRecordResponse>, Status> {
         let core = self.node.core().ok_or_else(unassigned)?;
-        let key = request.into_inner().key;
+        let busy = |full| Status::resource_exhausted(format!("reads of stored records: {full}"));
+        let _permit =
+            self.reads.try_admit(Caller::of(&request)).inspect_err(|_| count_limited("record_reads")).map_err(busy)?;
+        let ReadRecordRequest { key, at_least, is_miss } = request.into_inner();
         if key.len() > STORED_KEY_BYTES_MAX {
             return Err(Status::invalid_argument(format!("key: {} bytes, at most {STORED_KEY_BYTES_MAX}", key.len())));
         }
-        let read = core.local.state().get(&key).map_err(ReadError::Store)?;
+        core.local.wait_for(at_least, Duration::from_millis(FETCH_BEHIND_MS_MAX)).await?;
+        let (state, not_stored) = (core.local.state(), || Status::failed_precondition("this node lacks that value"));
+        if PartKey::parse(&key).is_some_and(|key| !state.selection().keeps(key.namespace)) {
+            return Err(not_stored());
+        }
+        let read = match state.get(&key) {
+            Err(StoreError::Absent(_)) => return Err(not_stored()),
+            read => read.map_err(ReadError::Store)?,
+        };
         let record = read.record.ok_or_else(|| Status::not_found("this node has no record with that key"))?;
+        if is_miss {
+            self.missed.push(&key);
+        }
         Ok(Response::new(ReadRecordResponse { mod_index: record.mod_index, value: record.value }))
     }
 

@@ -39,6 +39,7 @@ use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
 use cinnabar_runtime::local::{LocalPeer, Slots};
 use cinnabar_runtime::{Clock, Shutdown};
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
@@ -93,6 +94,23 @@ pub struct Keys {
     pub next: Option<Bytes>,
 }
 
+/// Result of reading a key without its value.
+#[derive(Debug, Clone, Copy)]
+pub struct Summary {
+    /// Bytes of the value; none without a record.
+    pub length: Option<usize>,
+    /// Time of its expiry in milliseconds since 1970; 0 is never.
+    pub expires_ms: u64,
+    /// The index at which this was the result.
+    pub index: u64,
+}
+
+impl From<(Read, u64)> for Summary {
+    fn from((read, expires_ms): (Read, u64)) -> Self {
+        Self { length: read.record.map(|record| record.value.len()), expires_ms, index: read.applied_index }
+    }
+}
+
 /// Source of the endpoint's answers. Cheap to clone.
 pub trait Source: Clone + Send + Sync + 'static {
     /// The same source for another reader.
@@ -121,6 +139,19 @@ pub trait Source: Clone + Send + Sync + 'static {
     /// # Errors
     /// [`SourceError`].
     fn get(&self, key: &[u8], at: Option<u64>) -> Result<(Read, u64), SourceError>;
+
+    /// As [`Source::get`], for a command that needs no value: a node in cache mode fetches nothing.
+    ///
+    /// # Errors
+    /// [`SourceError`].
+    fn summary(&self, key: &[u8], at: Option<u64>) -> Result<Summary, SourceError> {
+        self.get(key, at).map(Summary::from)
+    }
+
+    /// As [`Source::get`], after that has found the value absent: fetches it.
+    fn fetch<'a>(&'a self, key: &'a [u8], at: Option<u64>) -> BoxFuture<'a, Result<Read, SourceError>> {
+        Box::pin(async move { self.get(key, at).map(|(read, _)| read) })
+    }
 
     /// Waits until an index is applied.
     ///

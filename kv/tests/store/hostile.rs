@@ -64,7 +64,7 @@ pub fn ended<T: Send + 'static>(answers: Vec<Result<T, Status>>) -> Answers<T> {
 
 /// The message of a frame.
 pub fn message(frame: Bytes) -> TailResponse {
-    TailResponse { frame, path: vec!["v1".to_owned(), "relay".to_owned()] }
+    TailResponse { frame, path: vec!["v1".to_owned(), "relay".to_owned()], missed: Vec::new() }
 }
 
 #[tonic::async_trait]

@@ -261,8 +261,8 @@ async fn the_path_that_an_upstream_names_is_bounded_and_made_of_names() {
     let long: Vec<String> = (0..10_000).map(|n| format!("node-{n}")).collect();
     let wide = vec!["w".repeat(1 << 20), "not a name\n\u{1b}[31m".to_owned(), "r7".to_owned()];
     for (what, path, expected) in [("long", long, 16), ("wide", wide, 1)] {
-        let answers =
-            [frame.clone(), heartbeat.clone()].map(|frame| Ok::<_, Status>(TailResponse { frame, path: path.clone() }));
+        let answers = [frame.clone(), heartbeat.clone()]
+            .map(|frame| Ok::<_, Status>(TailResponse { frame, path: path.clone(), missed: Vec::new() }));
         let hostile = Hostile::start(&pki, Script::tail(move |_| Ok(open(answers.to_vec()))));
         let dir = tempfile::tempdir().unwrap();
         let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::InMemory, &[&hostile.address], None);

@@ -14,6 +14,7 @@
 mod access;
 #[path = "../../fuzz/bodies.rs"]
 mod bodies;
+mod cached;
 mod child;
 mod damage;
 mod discovery;

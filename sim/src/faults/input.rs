@@ -17,6 +17,8 @@ use super::services::steps;
 
 /// Time in which requests are sent and faults begin.
 pub const ACTIVE_MS: u64 = 40_000;
+/// Name of the namespace with long values, and of its service.
+pub const BLOBS: &str = "blobs";
 /// Quiet time at its beginning.
 const QUIET_MS: u64 = 1_000;
 /// Mean time between two requests of all clients together.
@@ -69,6 +71,9 @@ pub struct Config {
     /// The relays register, each in another tier, and nodes find them. Otherwise all upstreams are pinned.
     #[serde(default)]
     pub discovery: bool,
+    /// The first copy has the namespace [`BLOBS`] in cache mode.
+    #[serde(default)]
+    pub cache: bool,
 }
 
 /// Name of the namespace with the published tables, and of its service.
@@ -89,6 +94,16 @@ impl Config {
     /// Number of voters, including those that may join later.
     pub fn all_voters(&self) -> usize {
         self.voters + self.spares
+    }
+
+    /// The same system with a copy in cache mode, below a relay that lies.
+    pub fn with_cache(self) -> Self {
+        Self { namespaces: true, cache: true, copies: self.copies.max(1), liars: 1, ..self }
+    }
+
+    /// The host of the copy in cache mode, if there is one.
+    pub fn cache_host(&self) -> Option<HostId> {
+        (self.cache && self.copies > 0).then(|| self.all_voters() + self.relays)
     }
 
     /// The host of the clients.
@@ -279,6 +294,7 @@ fn config(random: &mut Random) -> Config {
         edges: 0,
         namespaces: false,
         discovery: false,
+        cache: false,
     }
 }
 
@@ -373,6 +389,7 @@ impl Input {
         let config = if with_authority { steps::shape(config, seed) } else { config };
         let config = Config { namespaces: !with_authority && seed.is_multiple_of(4), ..config };
         let config = Config { discovery: !with_authority && seed % 8 == 5, ..config };
+        let config = if config.namespaces && seed.is_multiple_of(8) { config.with_cache() } else { config };
         let mut kinds: Vec<Kind> = Vec::new();
         while kinds.is_empty() {
             let chosen = KINDS.iter().filter(|(kind, _)| random.chance(500) && is_possible(*kind, &config));

@@ -7,6 +7,7 @@
 mod acknowledged;
 mod audited;
 mod bounds;
+mod cached_values;
 mod certificates;
 mod expiry;
 mod forward_only;
@@ -188,6 +189,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(rollouts::Rollouts),
         Box::<expiry::Expiry>::default(),
         Box::<resumed_watches::ResumedWatches>::default(),
+        Box::new(cached_values::CachedValues),
         Box::<generations::Generations>::default(),
         Box::new(policy_keys::PolicyKeys),
         Box::new(holders::Holders),

@@ -93,8 +93,8 @@ impl Replication for Liar {
         let lies = self.lies.clone();
         let forged = honest.filter_map(move |message| {
             let forged = message.map(|message| {
-                let frame = lies.lock().unwrap_or_else(PoisonError::into_inner).alter(message.frame);
-                frame.map(|frame| TailResponse { frame, path: message.path })
+                let frame = lies.lock().unwrap_or_else(PoisonError::into_inner).alter(message.frame.clone());
+                frame.map(|frame| TailResponse { frame, ..message })
             });
             std::future::ready(forged.transpose())
         });
@@ -124,7 +124,9 @@ impl Replication for Liar {
 
     async fn read_record(&self, request: Request<ReadRecordRequest>) -> Result<Response<ReadRecordResponse>, Status> {
         let honest = self.client().read_record(request.into_inner()).await?.into_inner();
-        Ok(Response::new(ReadRecordResponse { mod_index: honest.mod_index + 1, ..honest }))
+        let mut value = honest.value.to_vec();
+        value.last_mut().into_iter().for_each(|byte| *byte ^= 1);
+        Ok(Response::new(ReadRecordResponse { mod_index: honest.mod_index + 1, value: value.into() }))
     }
 
     async fn history(&self, request: Request<HistoryRequest>) -> Result<Response<HistoryResponse>, Status> {

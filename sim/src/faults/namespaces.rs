@@ -20,8 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 
 use self::seen::{NodeRecords, Records, Seen, table};
+use super::cached::{self, Forged};
 use super::health::{self, FAILING, HEALTHY, SILENT};
-use super::input::{ACTIVE_MS, Action, Input, TABLES};
+use super::input::{ACTIVE_MS, Action, BLOBS, Input, TABLES};
 use super::invariants::NodeView;
 use super::network::HostId;
 use super::system::{System, address};
@@ -46,6 +47,7 @@ pub struct Namespaces {
     host: HostId,
     skew_ms: u64,
     watched: Watched,
+    forged: Forged,
     /// Life and applied entry of each node at the last look.
     looked: BTreeMap<HostId, (u32, u64)>,
     /// The most advanced state so far.
@@ -64,8 +66,8 @@ fn relative(key: &[u8]) -> String {
     text(key).rsplit('/').next().unwrap_or_default().to_owned()
 }
 
-async fn create(operator: Client) {
-    for name in [TABLES, LEASES] {
+async fn create(operator: Client, names: &'static [&'static str]) {
+    for &name in names {
         loop {
             let request = SetNamespaceRequest { name: name.to_owned(), settings: Some(Default::default()) };
             match timeout(CALL, operator.create_namespace(request)).await {
@@ -237,18 +239,32 @@ impl Namespaces {
         let names: Vec<String> = nodes.iter().map(|node| system.name(*node).to_owned()).collect();
         let mut seeds = Random::from_seed(input.seed ^ 0x6e61_6d65);
         let mut random = || Random::from_seed(seeds.bits());
-        let watched = Watched::default();
+        let (watched, forged) = (Watched::default(), Forged::default());
+        let blobs =
+            config.cache.then(|| system.certificates.tls(Role::Service, BLOBS, env.clock.clone())).transpose()?;
         system.hosts.on(host, || -> anyhow::Result<()> {
-            tokio::spawn(create(client(&operator, &voters)?));
+            tokio::spawn(create(client(&operator, &voters)?, &[TABLES, LEASES]));
             tokio::spawn(publish(client(&tables, &voters)?, names, random(), system.trace.clone()));
             tokio::spawn(renew(client(&leases, &voters)?, env.clock.clone(), random(), system.trace.clone()));
             for _ in 0..2 {
                 tokio::spawn(watch(client(&tables, &nodes)?, random(), watched.clone()));
                 nodes.reverse();
             }
+            if let (Some(blobs), Some(cache)) = (&blobs, config.cache_host()) {
+                tokio::spawn(create(client(&operator, &voters)?, &[BLOBS]));
+                tokio::spawn(cached::rewrite(client(blobs, &voters)?, random()));
+                tokio::spawn(cached::read(client(blobs, &[cache])?, random(), forged.clone()));
+            }
             Ok(())
         })?;
-        Ok(Self { host, skew_ms: skew_ms(input), watched, looked: BTreeMap::new(), newest: NodeRecords::default() })
+        Ok(Self {
+            host,
+            skew_ms: skew_ms(input),
+            watched,
+            forged,
+            looked: BTreeMap::new(),
+            newest: NodeRecords::default(),
+        })
     }
 
     /// The news of these nodes and of the watchers.
@@ -271,7 +287,8 @@ impl Namespaces {
         }
         let unix_ms = system.hosts.on(self.host, || system.hosts.env(self.host).clock.unix_ms());
         let watched = std::mem::take(&mut *self.watched.lock().unwrap_or_else(PoisonError::into_inner));
-        Seen { unix_ms, skew_ms: self.skew_ms, nodes, watched }
+        let forged = std::mem::take(&mut *self.forged.lock().unwrap_or_else(PoisonError::into_inner));
+        Seen { unix_ms, skew_ms: self.skew_ms, nodes, watched, forged }
     }
 
     /// What has not ended by itself yet; none if nothing is left.

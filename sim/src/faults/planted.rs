@@ -42,6 +42,8 @@ pub enum Defect {
     RenewedRecordExpires,
     /// A resumed watch of a namespace starts at the node's applied entry, not at its position.
     ResumeSkipsChanges,
+    /// A node in cache mode does not compare a fetched value with its hash.
+    FetchNotVerified,
 }
 
 impl Defect {
@@ -64,6 +66,7 @@ impl Defect {
             Self::SilenceIsHealth => "silence-is-health",
             Self::RenewedRecordExpires => "renewed-record-expires",
             Self::ResumeSkipsChanges => "resume-skips-changes",
+            Self::FetchNotVerified => "fetch-not-verified",
         }
     }
 

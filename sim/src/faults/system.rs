@@ -21,7 +21,7 @@ use cinnabar_runtime::{NodeName, Role, TlsFiles};
 
 use super::certificates::{CLUSTER, Certificates};
 use super::host::{Crash, Hosts};
-use super::input::{Config, TABLES};
+use super::input::{BLOBS, Config, TABLES};
 use super::invariants::{NodeView, ResourceUse, VoterSeen};
 use super::liar::lie;
 use super::network::{HostId, Network, ip};
@@ -70,6 +70,7 @@ pub struct System {
     pub trace: Trace,
     members: Vec<Member>,
     keep_bytes: u64,
+    cache_host: Option<HostId>,
 }
 
 impl Drop for System {
@@ -142,7 +143,15 @@ impl System {
         };
         let members: anyhow::Result<_> = names.iter().enumerate().take(config.nodes()).map(member).collect();
         let members = members?;
-        Ok(Self { hosts, network, certificates, trace, members, keep_bytes: config.keep_bytes })
+        Ok(Self {
+            hosts,
+            network,
+            certificates,
+            trace,
+            members,
+            keep_bytes: config.keep_bytes,
+            cache_host: config.cache_host(),
+        })
     }
 
     /// Starts the relays that lie.
@@ -240,8 +249,8 @@ impl System {
             follow_store: None,
             in_memory: false,
             keep_namespaces: member.keep_namespaces.clone(),
-            cache_namespaces: Vec::new(),
-            value_cache_bytes: Bytes(1 << 20),
+            cache_namespaces: BLOBS.parse::<NodeName>().into_iter().filter(|_| self.cache_host == Some(host)).collect(),
+            value_cache_bytes: Bytes(8 * 1024),
         }
     }
 

@@ -254,7 +254,7 @@ impl Store {
         let channel = ReplicationClient::new(self.0.current_channel());
         let (after, head) = *position;
         let chain_head = if after == 0 { Default::default() } else { head.to_bytes() };
-        let request = TailRequest { store_id: Default::default(), after_index: after, chain_head, below_tier: 0 };
+        let request = TailRequest { after_index: after, chain_head, ..TailRequest::default() };
         let mut stream = match channel.max_decoding_message_size(MESSAGE_BYTES_MAX).tail(request).await {
             Ok(answer) => answer.into_inner(),
             Err(status) => {

@@ -123,7 +123,7 @@ impl Follower {
             store_id: last.store_id.to_bytes(),
             after_index: last.index,
             chain_head: if last.index == 0 { Default::default() } else { last.head.to_bytes() },
-            below_tier: 0,
+            ..TailRequest::default()
         };
         let refused = |status| FollowError::Tail(Box::new(status));
         let mut frames = tail.tail(request).await.map_err(refused)?.into_inner();

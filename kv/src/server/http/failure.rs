@@ -20,6 +20,7 @@ const CODES: &[(&str, StatusCode)] = &[
     ("duplicate-key", StatusCode::BAD_REQUEST),
     ("invalid-table", StatusCode::BAD_REQUEST),
     ("guard-failed", StatusCode::UNPROCESSABLE_ENTITY),
+    ("cache-miss", StatusCode::SERVICE_UNAVAILABLE),
     ("rate-limited", StatusCode::TOO_MANY_REQUESTS),
     ("quota-exceeded", StatusCode::INSUFFICIENT_STORAGE),
 ];

@@ -35,6 +35,7 @@ impl Items {
 pub fn history(
     view: &View,
     space: &Namespace,
+    applied: u64,
     request: &proto::HistoryOfRequest,
 ) -> Result<proto::HistoryOfResponse, Status> {
     if request.key.len() > KEY_BYTES_MAX {
@@ -44,7 +45,7 @@ pub fn history(
     let history_from = space.status.history_from.max(space.status.created);
     let page = proto::HistoryOfResponse { history_from, ..Default::default() };
     let mut items = Items { page, limit: limit as usize, bytes: 0 };
-    let newest = request.before_index.checked_sub(1).unwrap_or(u64::MAX).min(space.status.changed);
+    let newest = request.before_index.checked_sub(1).unwrap_or(u64::MAX).min(space.status.changed).min(applied);
     if request.key.is_empty() {
         changes(view, space, newest, &mut items)?;
     } else if newest >= history_from {
@@ -143,8 +144,13 @@ fn ended(publish: Publish) -> Option<proto::HistoryItem> {
     })
 }
 
-pub fn diff(view: &View, space: &Namespace, request: &proto::DiffRequest) -> Result<proto::DiffResponse, Status> {
-    let to_index = if request.to_index == 0 { view.state.applied_index() } else { request.to_index };
+pub fn diff(
+    view: &View,
+    space: &Namespace,
+    applied: u64,
+    request: &proto::DiffRequest,
+) -> Result<proto::DiffResponse, Status> {
+    let to_index = if request.to_index == 0 { applied } else { request.to_index };
     if request.from_index > to_index {
         return Err(Status::invalid_argument(format!("from_index: {} is after {to_index}", request.from_index)));
     }

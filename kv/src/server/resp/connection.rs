@@ -18,6 +18,7 @@ use futures::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWrite};
 
 use super::Source;
+use super::failure::Failure;
 use super::limits::{
     BATCHES_PER_TURN, CHANGES_PER_TURN, KEEP_BYTES_MAX, KEYS_PER_TURN, OUTPUT_BYTES_MAX, READ_BYTES, STALL_MS_MAX,
 };
@@ -115,6 +116,10 @@ impl<S: Source> Responder<S> {
         let answered = match flow {
             Flow::Next | Flow::End | Flow::Exec(_) => Ok(()),
             Flow::Values => return self.values(args).await,
+            Flow::Miss => {
+                send(&mut self.stream, &mut self.reply).await?;
+                self.session.miss(args, &mut self.reply).await
+            }
             Flow::Count => self.session.count(&mut self.reply).await,
             Flow::Page(page) => self.session.page(page, &mut self.reply).await,
             Flow::AtLeast(index) => {
@@ -134,11 +139,20 @@ impl<S: Source> Responder<S> {
     /// `MGET`: sends values as fast as the client reads them, and holds none.
     async fn values(&mut self, args: Args<'_>) -> io::Result<()> {
         for (n, key) in args.rest(1).enumerate() {
-            let record = match self.session.read(key) {
+            let read = match self.session.read(key) {
+                Err(Failure::Absent) => self.session.fetch(key).await,
+                read => read,
+            };
+            let record = match read {
                 Ok(read) => read.record,
                 Err(failure) if n == 0 => {
                     self.reply.error(&failure);
                     return self.make_room().await;
+                }
+                Err(failure @ Failure::Miss(_)) => {
+                    self.reply.error(&failure);
+                    self.make_room().await?;
+                    continue;
                 }
                 // Part of the array is written, perhaps sent: an incomplete answer must not look like a complete one.
                 Err(failure) => return Err(io::Error::other(failure)),

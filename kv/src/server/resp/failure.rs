@@ -1,6 +1,6 @@
 //! Errors of commands, as the line that the client reads. Each begins with the word by which clients recognise the
 //! kind: ERR, READONLY, LOADING (try again later), BEHIND (only in this store), NOPERM, EXECABORT,
-//! TRYAGAIN, NOPROTO, WRONGPASS.
+//! TRYAGAIN, CACHEMISS (only in this store), NOPROTO, WRONGPASS.
 
 use std::fmt;
 
@@ -8,7 +8,7 @@ use super::SourceError;
 use super::limits::QUOTED_BYTES_MAX;
 use super::parser::Args;
 use crate::local::ReadError;
-use crate::namespaces::ViewError;
+use crate::namespaces::{MissError, ViewError};
 
 /// Error that a client gets instead of an answer.
 #[derive(Debug, thiserror::Error)]
@@ -88,6 +88,12 @@ pub enum Failure {
     /// The table of a transaction's first read is no longer stored.
     #[error("TRYAGAIN the table of the first read was undone or removed")]
     Gone,
+    /// The value must be fetched first; no client gets this.
+    #[error("CACHEMISS the value is not on this node")]
+    Absent,
+    /// The value could not be fetched.
+    #[error("CACHEMISS the value is not on this node, and {0}")]
+    Miss(MissError),
     /// An error of the store.
     #[error("ERR {0}")]
     Source(SourceError),
@@ -98,6 +104,8 @@ impl From<SourceError> for Failure {
         match error {
             SourceError::Read(error) => error.into(),
             SourceError::View(ViewError::Gone { .. }) => Self::Gone,
+            SourceError::View(ViewError::Miss(error)) => Self::Miss(error),
+            SourceError::View(error) if error.is_absent() => Self::Absent,
             error => Self::Source(error),
         }
     }

@@ -24,7 +24,7 @@ use super::reply::{Reply, Version};
 use super::subscriptions::Subscriptions;
 use super::tracking::{Tracking, invalidate};
 use super::transaction::Transaction;
-use super::{Endpoint, Keys, Source};
+use super::{Endpoint, Keys, Source, Summary};
 use crate::state::{Read, Record};
 
 /// Next step after a command.
@@ -36,6 +36,8 @@ pub enum Flow {
     End,
     /// `MGET`: send the values of its keys, one after the other.
     Values,
+    /// `GET`, `GETRANGE`: fetch the value, which this node lacks.
+    Miss,
     /// `DBSIZE`: count the keys.
     Count,
     /// `SCAN`: send a page of keys.
@@ -149,6 +151,9 @@ impl<S: Source> Session<S> {
             return Flow::End;
         }
         self.dispatch(name, args, reply).unwrap_or_else(|failure| {
+            if matches!(failure, Failure::Absent) {
+                return Flow::Miss;
+            }
             if let Some(transaction) = &mut self.transaction {
                 transaction.abort();
             }
@@ -197,12 +202,12 @@ impl<S: Source> Session<S> {
             Kind::Get => reply.bulk_or_nil(self.read(first)?.record.as_ref().map(|record| &record.value[..])),
             Kind::Mget => return self.check_keys(args).map(|()| Flow::Values),
             Kind::Exists => self.exists(args, reply)?,
-            Kind::Strlen => reply.integer(self.read(first)?.record.map_or(0, |record| record.value.len() as u64)),
+            Kind::Strlen => reply.integer(self.summary(first)?.length.unwrap_or(0) as u64),
             Kind::Getrange => {
                 let value = self.read(first)?.record.map(|record| record.value).unwrap_or_default();
                 reply.bulk(range(&value, args)?);
             }
-            Kind::Type => reply.simple(self.read(first)?.record.map_or("none", |_| "string")),
+            Kind::Type => reply.simple(self.summary(first)?.length.map_or("none", |_| "string")),
             Kind::Ttl => self.time_to_live(first, 1000, reply)?,
             Kind::Pttl => self.time_to_live(first, 1, reply)?,
             Kind::Dbsize => return Ok(Flow::Count),
@@ -335,38 +340,67 @@ impl<S: Source> Session<S> {
         self.subscriptions.add(args, patterns, reply)
     }
 
-    /// Reads a key.
-    pub(super) fn read(&mut self, key: &[u8]) -> Result<Read, Failure> {
-        self.read_with_expiry(key).map(|(read, _)| read)
-    }
-
     /// Reads a key; counts and tracks it, and measures one read of [`READ_SAMPLE_INTERVAL`].
-    fn read_with_expiry(&mut self, key: &[u8]) -> Result<(Read, u64), Failure> {
+    pub(super) fn read(&mut self, key: &[u8]) -> Result<Read, Failure> {
         let source = &self.source;
         if !can_exist(key) {
-            return Ok((Read { record: None, applied_index: self.pinned.map_or_else(|| source.applied(), Ok)? }, 0));
+            return Ok(Read { record: None, applied_index: self.pinned.map_or_else(|| source.applied(), Ok)? });
         }
         let begun = self.reads.is_multiple_of(READ_SAMPLE_INTERVAL).then(|| source.clock().now());
         self.check_access(key)?;
-        let (read, expires_ms) = source.get(key, self.pinned)?;
+        let (read, _) = source.get(key, self.pinned)?;
         if let Some(begun) = begun {
             let took = source.clock().now().saturating_duration_since(begun);
             self.endpoint.metrics.read_seconds_resp.record(took.as_secs_f64());
         }
+        self.note_read(key, read.applied_index);
+        Ok(read)
+    }
+
+    fn note_read(&mut self, key: &[u8], index: u64) {
         self.reads += 1;
-        self.pinned = self.pinned.or(Some(read.applied_index));
+        self.pinned = self.pinned.or(Some(index));
         if let Some(tracking) = &mut self.tracking {
             tracking.read(key, self.endpoint.tracked_keys_max);
         }
-        Ok((read, expires_ms))
+    }
+
+    /// As [`Session::read`], without the value.
+    fn summary(&mut self, key: &[u8]) -> Result<Summary, Failure> {
+        if !can_exist(key) {
+            return Ok((self.read(key)?, 0).into());
+        }
+        self.check_access(key)?;
+        let summary = self.source.summary(key, self.pinned)?;
+        self.note_read(key, summary.index);
+        Ok(summary)
+    }
+
+    /// Reads a key whose value [`Session::read`] has found absent.
+    pub(super) async fn fetch(&mut self, key: &[u8]) -> Result<Read, Failure> {
+        let read = self.source.fetch(key, self.pinned).await?;
+        // The version may be newer than the first check.
+        self.check_access(key)?;
+        self.note_read(key, read.applied_index);
+        Ok(read)
+    }
+
+    /// Answers `GET` or `GETRANGE` after [`Flow::Miss`].
+    pub(super) async fn miss(&mut self, args: Args<'_>, reply: &mut Reply) -> Result<(), Failure> {
+        let value = self.fetch(args.get(1).unwrap_or_default()).await?.record.map(|record| record.value);
+        match args.len() {
+            2 => reply.bulk_or_nil(value.as_deref()),
+            _ => reply.bulk(range(&value.unwrap_or_default(), args)?),
+        }
+        Ok(())
     }
 
     /// `TTL` and `PTTL`. A record that is due has 0 until the log deletes it.
     fn time_to_live(&mut self, key: &[u8], unit_ms: u64, reply: &mut Reply) -> Result<(), Failure> {
-        match self.read_with_expiry(key)? {
-            (Read { record: None, .. }, _) => reply.negative(2),
-            (_, 0) => reply.negative(1),
-            (_, at_ms) => {
+        match self.summary(key)? {
+            Summary { length: None, .. } => reply.negative(2),
+            Summary { expires_ms: 0, .. } => reply.negative(1),
+            Summary { expires_ms: at_ms, .. } => {
                 // Clients refuse an integer that does not fit into 64 bits with a sign.
                 let left_ms = at_ms.saturating_sub(self.source.clock().unix_ms()).min(i64::MAX.unsigned_abs());
                 reply.integer(left_ms.div_ceil(unit_ms));
@@ -395,7 +429,7 @@ impl<S: Source> Session<S> {
     fn exists(&mut self, args: Args<'_>, reply: &mut Reply) -> Result<(), Failure> {
         let mut found = 0;
         for key in args.rest(1) {
-            found += u64::from(self.read(key)?.record.is_some());
+            found += u64::from(self.summary(key)?.length.is_some());
         }
         reply.integer(found);
         Ok(())
@@ -417,7 +451,10 @@ impl<S: Source> Session<S> {
             Some(_) => {}
             None => self.source.wait(needed, Duration::from_millis(AT_LEAST_WAIT_MS)).await?,
         }
-        let Read { record, applied_index } = self.read(key)?;
+        let Read { record, applied_index } = match self.read(key) {
+            Err(Failure::Absent) => self.fetch(key).await?,
+            read => read?,
+        };
         reply.array(3);
         reply.bulk_or_nil(record.as_ref().map(|record| &record.value[..]));
         reply.integer(record.as_ref().map_or(0, |Record { mod_index, .. }| *mod_index));

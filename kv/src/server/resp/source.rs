@@ -8,14 +8,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use cinnabar_kv_api::limits::{SCAN_BYTES_MAX, SERVICE_PREFIX};
 use cinnabar_kv_api::proto::{self, watch_response::Message};
-use cinnabar_runtime::Clock;
 use cinnabar_runtime::local::LocalPeer;
+use cinnabar_runtime::{Caller, Clock};
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 
 use super::limits::SCAN_KEYS_MAX;
 use super::notices::{Change, Notice};
-use super::{Info, Keys, Source, SourceError};
+use super::{Info, Keys, Source, SourceError, Summary};
 use crate::local::{Local, ReadError};
 use crate::namespaces::{Access, At, PageRequest, View};
 use crate::server::access::local_access;
@@ -77,7 +78,7 @@ fn have_other_readers(before: &Namespaces, now: &Namespaces) -> bool {
 }
 
 fn watch_from_now(local: &Arc<Local>) -> Watch {
-    Watch::open(local.clone(), Access::All, proto::WatchRequest { from_now: true, ..Default::default() })
+    Watch::open(local.clone(), Access::All, proto::WatchRequest { from_now: true, ..Default::default() }).keys_only()
 }
 
 /// The next notice of a watch, which is replaced if it has ended. `known` has the readers at the notice before.
@@ -131,6 +132,24 @@ impl Source for LocalSource {
         self.local.check_serving()?;
         let found = self.local.view().get(key, at.map_or(At::Tip, At::Served))?;
         Ok((Read { record: found.record, applied_index: found.index }, found.expires_ms))
+    }
+
+    fn summary(&self, key: &[u8], at: Option<u64>) -> Result<Summary, SourceError> {
+        if !key.starts_with(SERVICE_PREFIX) {
+            return self.get(key, at).map(Summary::from);
+        }
+        self.local.check_serving()?;
+        let (index, version) = self.local.view().version(key, at.map_or(At::Tip, At::Served))?;
+        let (blob, expires_ms) = version.map_or((None, 0), |version| (version.value, version.expires_ms));
+        Ok(Summary { length: blob.map(|blob| blob.bytes()), expires_ms, index })
+    }
+
+    fn fetch<'a>(&'a self, key: &'a [u8], at: Option<u64>) -> BoxFuture<'a, Result<Read, SourceError>> {
+        Box::pin(async move {
+            let caller = Caller::Local(self.peer.user);
+            let (found, _) = self.local.get_or_fetch(key, at.map_or(At::Tip, At::Served), &caller).await?;
+            Ok(Read { record: found.record, applied_index: found.index })
+        })
     }
 
     async fn wait(&self, index: u64, wait: Duration) -> Result<(), ReadError> {

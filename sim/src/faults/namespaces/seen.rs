@@ -44,4 +44,6 @@ pub struct Seen {
     pub nodes: Vec<NodeRecords>,
     /// Each map that a watcher had, with the index of its position.
     pub watched: Vec<(u64, Records)>,
+    /// Keys for which a node in cache mode served bytes that nobody wrote.
+    pub forged: Vec<String>,
 }
