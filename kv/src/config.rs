@@ -88,7 +88,7 @@ macro_rules! node_config {
             /// Format and filter of the log on standard error.
             #[serde(default)]
             pub log: LogConfig,
-            /// Bytes of the read cache.
+            /// Bytes of the cache of long values.
             #[serde(default = "cache_bytes")]
             pub cache_bytes: Bytes,
             /// Bytes of log that are kept for nodes that fall behind. Nodes further behind take a snapshot.

@@ -2,7 +2,7 @@
 //! entries. A voter keeps its Raft log in one, a replica the entries that it passes on to others.
 //!
 //! Flow of an entry: [`Log::append`] chains it and makes it readable; the thread in `log/writer.rs` writes it together
-//! with all others that wait, syncs once, and answers. The reason for not using the state's engine is in docs/adr/0005.
+//! with all others that wait, syncs once, and answers. The reason for not using sled is in docs/adr/0005.
 //! Layout: docs/formats.md, "Log".
 
 mod holds;

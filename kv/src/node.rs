@@ -176,7 +176,7 @@ pub struct NodeParams {
     pub data_dir: PathBuf,
     /// Keep the state in memory only.
     pub in_memory: bool,
-    /// Bytes of the read cache.
+    /// Bytes of the cache of long values.
     pub cache_bytes: u64,
     /// Heartbeats and elections; a replica has none.
     pub timing: RaftConfig,

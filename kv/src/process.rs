@@ -322,6 +322,7 @@ fn gauges(node: &Arc<Node>, core: &Arc<Core>, leader_seen: &mut String, turn: u6
     metrics.live_bytes.set(point.record_bytes as f64);
     let state = core.local.state();
     metrics.pending_bytes.set(state.pending_bytes() as f64);
+    metrics.sorted_runs.set(state.runs() as f64);
     metrics.cache_misses.absolute(state.cache_misses());
     metrics.log_bytes.set(core.log.disk_bytes() as f64);
     // Measuring reads the whole directory, so it is done seldom.
@@ -405,9 +406,9 @@ fn announce(node: &Node, listening: SocketAddr) {
     tracing::info!(name = %node.name(), cluster = %node.cluster(), %listening, advertise = %node.advertise, "serving");
 }
 
-/// Opens a replica's copy and log. After a power cut, the engine may be unable to read its state, because it orders its
-/// writes by the kernel's cache and not by the disk. Other nodes have the same data, so the replica then starts with an
-/// empty copy.
+/// Opens a replica's copy and log. After a power cut, sled may be unable to read the manifest, because it orders its
+/// writes by the kernel's cache and not by the disk. Other nodes have the same data, so a replica with a damaged state
+/// starts with an empty copy.
 fn open_copy(
     node: &Node,
     selection: Selection,

@@ -1,9 +1,9 @@
 //! Repairs the damaged records that reads and the scrub (`repair/scrub.rs`) have found.
 //!
 //! Flow: a failed read reports its key (`state/damage.rs`). Once a second, this task tries the parity of tables and the
-//! node's own memory, then one other node after the other. A voter asks the other voters; a replica asks its upstreams, then the voters. The
-//! state stores a copy only if it has the stored digest (`state/repair.rs`), so other nodes need not be trusted. A
-//! replica with a table beyond repair fetches a snapshot.
+//! node's own memory, then one other node after the other. A voter asks the other voters; a replica asks its upstreams,
+//! then the voters. The state stores a copy only if it has the stored hash (`state/repair.rs`), so other nodes need not
+//! be trusted. A replica with a table beyond repair fetches a snapshot.
 //! Invariant: a record stays reported until it can be read again, or was overwritten.
 
 mod scrub;

@@ -2,7 +2,7 @@
 //!
 //! File: `blocks | buckets | index | crc32c u32 | length of both u32 | zeros | parity`. The bytes before the parity are
 //! stripes of one length, and the parity is their XOR. It restores any one damaged stretch of up to half a stripe,
-//! without another node: 64 KiB in a full table, and 4 KiB in any table that has so many.
+//! without another node: 32 KiB in a full table, and 4 KiB in any table that has so many.
 //! Invariant: a file is never changed, because readers have mapped it; a repair replaces it.
 
 use std::io;

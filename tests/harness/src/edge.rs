@@ -27,7 +27,7 @@ use crate::visitor::Visitor;
 pub const READY_MAX: Duration = Duration::from_secs(60);
 /// Time limit of one command.
 const COMMAND_MAX: Duration = Duration::from_secs(60);
-/// Read cache of a node; it is small because all data centers are on one machine.
+/// A node's cache of long values; it is small because all data centers are on one machine.
 const CACHE: &str = "64MiB";
 /// Validity of a certificate unless a test sets another one.
 const LONG: Duration = Duration::from_secs(10 * 365 * 86_400);

@@ -1,7 +1,7 @@
 //! Many replicas behind relays: the longest delays of the replicas, and the cost for the relays and the leader.
 //!
 //! Voters feed relays, relays feed all other replicas; all use the configuration's defaults. Some of the replicas are
-//! separate processes with their state in sled, watched through their Unix sockets. The others are in memory and share
+//! separate processes with their state on disk, watched through their Unix sockets. The others are in memory and share
 //! a few processes; each has its own TLS connection, verifies each frame and applies it. At the end of each round all
 //! must have the same state as the leader. A lag begins before its put is sent, so it includes the time of the quorum.
 
