@@ -8,12 +8,15 @@
 //! Layout: `docs/formats.md#signature`. Source: RFC 8032; verification is the strict one (canonical encodings, no
 //! points of low order), so that all readers agree on every signature.
 
+mod bulk;
+
 use std::fmt;
 
 use ed25519_dalek::{Signature as Ed25519Signature, Signer, SigningKey, VerifyingKey};
 use rand_core::CryptoRng;
 use zeroize::Zeroizing;
 
+pub use self::bulk::BulkVerifyingKey;
 use crate::codec::Reader;
 use crate::envelope::{is_canonical_25519, length_prefixed};
 use crate::error::{Error, check_length};
@@ -104,13 +107,7 @@ impl RecordVerifyingKey {
     /// [`Error::Malformed`] for another format or length, [`Error::BadSignature`] when it does not verify,
     /// [`Error::TooLong`] for a record past [`RECORD_BYTES_MAX`].
     pub fn verify(&self, domain: &str, record: &[u8], signature: &[u8]) -> Result<(), Error> {
-        let mut reader = Reader::new(signature, "signature");
-        let at = reader.clone();
-        if reader.u8()? != FORMAT {
-            return Err(at.malformed("the format byte is not 1"));
-        }
-        let signature = Ed25519Signature::from_bytes(reader.array()?);
-        reader.finish()?;
+        let signature = read_signature(signature)?;
         self.0.verify_strict(&signed_bytes(domain, record)?, &signature).map_err(|_| Error::BadSignature)
     }
 }
@@ -121,6 +118,17 @@ impl fmt::Debug for RecordVerifyingKey {
         self.0.as_bytes().iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
         f.write_str(")")
     }
+}
+
+fn read_signature(bytes: &[u8]) -> Result<Ed25519Signature, Error> {
+    let mut reader = Reader::new(bytes, "signature");
+    let at = reader.clone();
+    if reader.u8()? != FORMAT {
+        return Err(at.malformed("the format byte is not 1"));
+    }
+    let signature = Ed25519Signature::from_bytes(reader.array()?);
+    reader.finish()?;
+    Ok(signature)
 }
 
 fn signed_bytes(domain: &str, record: &[u8]) -> Result<Vec<u8>, Error> {

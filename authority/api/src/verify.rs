@@ -7,7 +7,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use cinnabar_abe::signature::{RecordVerifyingKey, SIGNATURE_BYTES};
+use cinnabar_abe::signature::{BulkVerifyingKey, RecordVerifyingKey, SIGNATURE_BYTES};
 use cinnabar_runtime::codec::{self, CodecError};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
@@ -215,7 +215,7 @@ pub struct Verifier {
     cluster: ClusterId,
     signers: Arc<Signers>,
     /// The same keys, each with the last log index at which it counts.
-    accepted: Arc<[(RecordVerifyingKey, u64)]>,
+    accepted: Arc<[(BulkVerifyingKey, u64)]>,
     newest: u8,
 }
 
@@ -227,7 +227,7 @@ impl Verifier {
 
     /// The same for an authority whose keys are known already.
     pub fn knowing(cluster: ClusterId, signers: Signers) -> Self {
-        let accepted = signers.accepted().into();
+        let accepted = signers.accepted().into_iter().map(|(key, last)| (BulkVerifyingKey::from(key), last)).collect();
         Self { cluster, signers: signers.into(), accepted, newest: FORMAT }
     }
 

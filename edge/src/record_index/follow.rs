@@ -4,7 +4,6 @@
 //! contains them, or a snapshot replaced the copy), everything is read again. A known record that is then missing was
 //! deleted without permission. The newest accepted record is accepted again, but no other record with its version.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -14,13 +13,15 @@ use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{Checked, Fingerprint, Generation, Kind, RecordError, RecordKey, Verifier};
 use cinnabar_kv::changes::After;
 use cinnabar_kv::replica::Reader;
+use cinnabar_kv::state::scan::ScanError;
 use cinnabar_kv::state::{Changes, Record, State};
+use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Shutdown, simulation};
 
 use super::history;
 use super::kept::KeptHistory;
-use super::standing::{KeyHash, Standing, key_hash};
+use super::standing::{KeyHash, Standing, Standings, key_hash};
 use super::throttles::Throttles;
 use super::world::World;
 use super::{Inner, RecordIndex, Unusable};
@@ -35,16 +36,22 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) struct Position {
     index: u64,
     read: bool,
-    /// Keys of records that were read but not verified yet.
-    unverified: Vec<Bytes>,
+    /// The records after this key were read but not verified yet; none if all are verified.
+    unverified_after: Option<Bytes>,
+}
+
+/// A record of a large kind with the version that it claims. Its key is not kept: there may be a million.
+struct Claim {
+    hash: KeyHash,
+    version: u64,
+    fingerprint: Fingerprint,
+    kind: Kind,
 }
 
 /// A record as it arrived.
 enum ReceivedRecord {
     /// Verified.
     Read(Box<Checked<Option<AnyContent>>>),
-    /// Not verified yet: the version that it claims.
-    Claimed(u64, Fingerprint),
     /// Refused.
     Bad(Unusable),
     /// Deleted without a tombstone.
@@ -182,23 +189,33 @@ impl RecordIndex {
                 }
             }
         }
-        let left = place.unverified.len().saturating_sub(VERIFIED_AT_ONCE);
-        self.verify(&place.unverified.split_off(left));
+        let mut has_more = false;
+        if let Some(after) = &place.unverified_after {
+            match self.verify_after(after) {
+                Ok(next) => (has_more, place.unverified_after) = (next.is_some(), next),
+                Err(error) => tracing::warn!(%error, "cannot verify the local copy; retrying"),
+            }
+        }
         self.evaluate_and_save();
         self.forget_before();
-        left > 0
+        has_more
     }
 
-    /// Verifies records that were read but not needed so far, because later versions are compared with them.
-    fn verify(&self, keys: &[Bytes]) {
-        let inner = self.shared.inner.load_full();
-        let mut confirmed = Vec::with_capacity(keys.len());
-        for key in keys {
+    /// Verifies the next records that were read but not needed so far, because later versions are compared with them.
+    /// Returns the last key unless it is the copy's last one. A scan leaves the read cache to the records in use.
+    fn verify_after(&self, after: &Bytes) -> Result<Option<Bytes>, ScanError> {
+        let (inner, now_ms) = (self.shared.inner.load_full(), self.shared.clock.unix_ms());
+        let scan = inner.copy.open_scan(now_ms)?;
+        let page = inner.copy.scan_page(scan, now_ms, b"", after, VERIFIED_AT_ONCE, SCAN_BYTES_MAX);
+        inner.copy.close_scan(scan);
+        let page = page?;
+        let mut confirmed = Vec::with_capacity(page.records.len());
+        // A newer record is checked when its entry is applied.
+        for (key, record) in page.records.iter().filter(|(_, record)| record.mod_index <= inner.followed) {
             let hash = key_hash(key);
-            let Ok(found) = inner.record(key) else { continue };
-            // A newer record is checked when its entry is applied.
-            let wanted = found.filter(|record| record.mod_index <= inner.followed);
-            let Some(record) = wanted.filter(|_| !inner.standings.get(&hash).verified) else { continue };
+            if inner.standings.get(&hash).verified || !RecordKey::parse(key).is_ok_and(|key| is_used(key.kind())) {
+                continue;
+            }
             match self.verified(key, &record.value, record.mod_index, inner.kept.history) {
                 Ok(found) => confirmed.push((hash, found.version())),
                 Err(why) => {
@@ -211,6 +228,7 @@ impl RecordIndex {
         if !confirmed.is_empty() {
             self.change(|inner| confirmed.iter().for_each(|(hash, version)| inner.standings.confirm(hash, *version)));
         }
+        Ok(page.records.last().filter(|_| !page.done).map(|(key, _)| key.clone()))
     }
 
     /// Applies several entries as one change, because each change copies the maps that it modifies.
@@ -313,26 +331,27 @@ impl RecordIndex {
     /// Reads every record at one index; false when the copy cannot be read now.
     fn read_again(&self, place: &mut Position, current: &Arc<State>) -> bool {
         let mut found: Vec<Verified> = Vec::new();
-        let (mut unverified, mut throttles) = (Vec::new(), Throttles::default());
+        let (mut claims, mut throttles) = (Vec::new(), Throttles::default());
         self.learn_stored(current);
         let verifier = self.shared.verifier.load_full();
         let begun = self.begun(current);
         let history = begun.as_ref().map(|begun| begun.history).or(self.shared.inner.load().kept.history);
+        // Versions start again with a restore.
+        let known = if begun.is_some() { Standings::default() } else { self.shared.inner.load().standings.clone() };
         let reader = Reader::new(self.shared.local.clone(), self.shared.clock.clone());
         let scanned = reader.scan(b"", |key, record| {
             if let Some(parsed) = parse(key) {
-                let taken: ReceivedRecord = if is_small(parsed.kind()) {
-                    self.verified(key, &record.value, record.mod_index, history).into()
-                } else {
-                    unverified.push(key.clone());
-                    let claimed = verifier.claimed_version(&record.value);
-                    let fingerprint = Fingerprint::of(&record.value);
-                    claimed.map_or_else(
-                        |why| ReceivedRecord::Bad(why.into()),
-                        |version| ReceivedRecord::Claimed(version, fingerprint),
-                    )
-                };
-                found.push((parsed, key_hash(key), taken));
+                let (hash, kind) = (key_hash(key), parsed.kind());
+                if is_small(kind) {
+                    found.push((parsed, hash, self.verified(key, &record.value, record.mod_index, history).into()));
+                    return true;
+                }
+                let fingerprint = Fingerprint::of(&record.value);
+                let claimed = verifier.claimed_version(&record.value).map_err(Unusable::from);
+                match claimed.and_then(|version| known.claimed(&hash, version, fingerprint)) {
+                    Ok(Standing { version, .. }) => claims.push(Claim { hash, version, fingerprint, kind }),
+                    Err(why) => found.push((parsed, hash, ReceivedRecord::Bad(why))),
+                }
             } else if Throttles::has_key(key) {
                 throttles.take(key, Some(&record.value));
             }
@@ -363,12 +382,12 @@ impl RecordIndex {
                 inner.forked = false;
                 inner.head_to_check = inner.kept.head;
             }
-            inner.take_all(found, index);
+            inner.take_all(found, claims, index);
             inner.throttles = throttles;
         });
         self.shared.changed.send_modify(|count| *count += 1);
         self.everything_changed();
-        *place = Position { index, read: true, unverified };
+        *place = Position { index, read: true, unverified_after: Some(Bytes::new()) };
         true
     }
 }
@@ -404,16 +423,27 @@ impl Inner {
     }
 
     /// Applies every record that the copy contains at one index.
-    fn take_all(&mut self, mut found: Vec<Verified>, index: u64) {
+    fn take_all(&mut self, mut found: Vec<Verified>, claims: Vec<Claim>, index: u64) {
         self.keep_one_active(Vec::new(), &mut found);
         let mut world = self.world.to_read_again();
-        let mut seen = HashSet::with_capacity(found.len());
+        let mut missing = self.standings.accepted();
         for (key, hash, taken) in found {
-            seen.insert(hash);
+            missing.remove(&hash);
             self.take(&mut world, &key, hash, taken, index);
         }
         world.end_reading();
-        for hash in self.standings.missing(&seen) {
+        for Claim { hash, version, fingerprint, kind } in claims {
+            missing.remove(&hash);
+            // Checked again: a request may have refused the key during the scan.
+            match self.standings.claimed(&hash, version, fingerprint) {
+                Ok(standing) => self.standings.accept(hash, standing),
+                Err(why) => {
+                    crate::metrics::rejected(kind.as_str(), why.reason()).increment(1);
+                    self.standings.refuse(hash, 0, why);
+                }
+            }
+        }
+        for hash in missing {
             crate::metrics::rejected("unknown", Unusable::Deleted.reason()).increment(1);
             self.standings.refuse(hash, 0, Unusable::Deleted);
         }
@@ -461,12 +491,10 @@ impl Inner {
     /// Compares a record with the known version of its key, and accepts or refuses it.
     fn take(&mut self, world: &mut World, key: &RecordKey, hash: KeyHash, taken: ReceivedRecord, index: u64) {
         let known = self.standings.get(&hash);
-        let refused = self.standings.refused(&hash).is_some();
         let (version, outcome) = match taken {
             ReceivedRecord::Deleted if known.version == 0 => return,
             ReceivedRecord::Deleted => (0, Err(Unusable::Deleted)),
             ReceivedRecord::Bad(why) => (0, Err(why)),
-            ReceivedRecord::Claimed(version, fingerprint) => (0, known.claimed(version, fingerprint, refused)),
             ReceivedRecord::Read(found) => {
                 let (version, fingerprint) = (found.version(), found.fingerprint());
                 let is_back = known.is_newest(version, fingerprint);

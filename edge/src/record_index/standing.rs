@@ -114,6 +114,11 @@ impl Standings {
         self.known[part(hash)].get(hash).copied().unwrap_or_default()
     }
 
+    /// [`Standing::claimed`] for a key.
+    pub(super) fn claimed(&self, hash: &KeyHash, version: u64, fingerprint: Fingerprint) -> Result<Standing, Unusable> {
+        self.get(hash).claimed(version, fingerprint, self.refused.contains_key(hash))
+    }
+
     /// The reason why the key's record is refused; none if it is not.
     pub(super) fn refused(&self, hash: &KeyHash) -> Option<&Unusable> {
         self.refused.get(hash)
@@ -173,9 +178,9 @@ impl Standings {
         kept
     }
 
-    /// Known keys that are not refused and not in `seen`.
-    pub(super) fn missing(&self, seen: &HashSet<KeyHash>) -> Vec<KeyHash> {
-        let gone = |hash: &&KeyHash| !seen.contains(*hash) && !self.refused.contains_key(*hash);
-        self.known.iter().flat_map(|part| part.keys()).filter(gone).copied().collect()
+    /// Known keys that are not refused.
+    pub(super) fn accepted(&self) -> HashSet<KeyHash> {
+        let known = self.known.iter().flat_map(|part| part.keys());
+        known.filter(|hash| !self.refused.contains_key(*hash)).copied().collect()
     }
 }

@@ -181,6 +181,24 @@ fn a_record_that_was_forged_before_the_start_disables_only_its_name() {
 }
 
 #[test]
+fn records_that_nobody_requests_are_verified_in_turns_up_to_the_last_one() {
+    let (mut world, certs) = served();
+    for n in 0..crate::limits::VERIFIED_AT_ONCE {
+        world.store.put_raw(format!("operator/{n}").as_bytes(), vec![1_u8]);
+    }
+    // `sni/` comes after those keys.
+    let key = RecordKey::Sni(certs[0].hostnames[0].clone()).to_bytes();
+    let mut forged = world.store.local.get(&key).unwrap().record.unwrap().value.to_vec();
+    *forged.last_mut().unwrap() ^= 1;
+    world.store.put_raw(&key, forged);
+    let record_index = world.store.record_index(None);
+    assert_eq!(record_index.refused(), 0, "the start does not wait for it");
+    while record_index.catch_up() {}
+    assert_eq!((record_index.refused(), reason(&record_index, "a.example")), (1, "signature"));
+    usable(&record_index, "www.b.example").unwrap();
+}
+
+#[test]
 fn a_rejection_outlives_the_process() {
     let directory = tempfile::tempdir().unwrap();
     let (mut world, certs) = served();

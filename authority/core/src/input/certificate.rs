@@ -27,9 +27,37 @@ use cinnabar_authority_api::Hostname;
 use cinnabar_authority_api::records::KeyType;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Version};
 
-pub use self::chain::{IssuedBy, validity};
+pub use self::chain::validity;
 pub use self::error::{CertificateError, Field, OrderFault};
 pub use self::key::key_id;
+
+/// The fields of a leaf that the authority keeps in memory.
+#[derive(Debug, Default)]
+pub struct LeafFields {
+    /// Its issuer, in a few printable words.
+    pub issuer: Box<str>,
+    /// Its serial number.
+    pub serial: Box<[u8]>,
+    /// See [`validity`].
+    pub validity: (u64, u64),
+    /// See [`key_id`].
+    pub key_id: [u8; 32],
+}
+
+impl LeafFields {
+    /// Reads a leaf that was already checked. Bytes that are not a certificate have only a key id.
+    pub fn of(leaf: &[u8]) -> Self {
+        let Ok((_, parsed)) = X509Certificate::from_der(leaf) else {
+            return Self { key_id: sha256(leaf), ..Self::default() };
+        };
+        Self {
+            issuer: chain::issuer(&parsed).into(),
+            serial: parsed.raw_serial().into(),
+            validity: chain::seconds(&parsed).into(),
+            key_id: key::id_of_key(&parsed),
+        }
+    }
+}
 
 /// A certificate that passed all checks, and its key.
 #[derive(Debug)]

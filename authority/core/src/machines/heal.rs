@@ -278,7 +278,7 @@ impl Healer {
                     serving::again(record_index, plan, hostname);
                     true
                 }
-                known => put_or_end::<Sni>(plan, key, known),
+                known => put_or_end::<Sni>(plan, key, known.as_ref()),
             },
             RecordKey::Machine(id) => {
                 let known = record_index.machines().get(id).map(|info| info.record(id));

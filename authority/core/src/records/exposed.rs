@@ -335,8 +335,8 @@ pub fn exposed(
 impl From<&CertInfo> for ExposedCertificate {
     fn from(info: &CertInfo) -> Self {
         Self {
-            issuer: info.issued.issuer.clone(),
-            serial: info.issued.serial.clone(),
+            issuer: info.issuer.to_string(),
+            serial: hex::encode(&info.serial),
             fingerprint: hex::encode(info.leaf_sha256),
             key_fingerprint: hex::encode(info.spki_sha256),
             not_after: info.candidate.not_after_s,

@@ -7,22 +7,27 @@
 //! that does not verify is counted and logged, and changes nothing. No entry is passed before all of its records are
 //! known.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_authority_api::{Kind, RecordKey};
+use bytes::Bytes;
+use cinnabar_authority_api::verify::AnyContent;
+use cinnabar_authority_api::{Checked, Kind, RecordKey};
 use cinnabar_kv_api::limits::{CHECKPOINT_AHEAD_MS_MAX, MESSAGE_BYTES_MAX};
 use cinnabar_kv_api::proto::replication_client::ReplicationClient;
-use cinnabar_kv_api::proto::{GetRequest, ScanRequest, TailRequest};
+use cinnabar_kv_api::proto::{GetRequest, ScanRequest, ScanResponse, TailRequest};
 use cinnabar_kv_api::{ChainHead, Checkpoint, Client, ClientError, Command, Frame, StoreId, Write};
+use cinnabar_runtime::threads::{blocking, cores};
 use cinnabar_runtime::{Backoff, Env, Tls};
-use futures::future::try_join_all;
+use futures::future::{join, try_join_all};
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::records::record_index::RecordIndex;
+use crate::records::record_index::{RecordIndex, Seen};
 use crate::records::store_guard::StoreGuard;
+
+#[cfg(test)]
+mod tests;
 
 /// Longest time without a frame of the tail; a heartbeat comes each second.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
@@ -31,6 +36,11 @@ const READ_WAIT_MS: u32 = 5_000;
 /// First and longest pause between two attempts.
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Fewest records of a page that are worth another thread.
+const RECORDS_PER_THREAD_MIN: usize = 100;
+
+/// A record after verification; none if it still has to be verified.
+type Verified = Option<Checked<Option<AnyContent>>>;
 
 /// Reasons why following stopped. It then starts again.
 #[derive(Debug, thiserror::Error)]
@@ -154,44 +164,23 @@ impl Follower {
             record_index.begin(point.store_id);
             record_index.follow_to(0);
         }
-        let (mut seen, mut at_index) = (HashSet::new(), u64::MAX);
+        let (mut seen, mut at_index) = (Seen::default(), u64::MAX);
         for prefix in prefixes() {
-            let mut token = bytes::Bytes::new();
-            loop {
-                let request = ScanRequest {
-                    prefix: prefix.as_bytes().to_vec().into(),
-                    token: token.clone(),
-                    at_least: point.index,
-                    wait_ms: READ_WAIT_MS,
-                    ..ScanRequest::default()
-                };
-                let page = self.client.scan(request).await?;
+            let mut next = Some(self.page(prefix, Bytes::new(), point.index).await?);
+            while let Some(page) = next {
                 at_index = at_index.min(page.at_index);
-                let mut record_index = self.record_index.write();
-                record_index.reach(page.at_index);
-                for record in &page.records {
-                    let key = RecordKey::parse(&record.key).ok();
-                    if let Err(error) = record_index.take(&record.key, &record.value, record.mod_index) {
-                        tracing::error!(%error, "a record in the store failed verification");
-                        // The tail reads newer records again: they may be signed by a key that is not known yet.
-                        if let Some(key) = key.as_ref().filter(|_| record.mod_index <= point.index) {
-                            record_index.refuse(key, &error.source, record.mod_index);
-                        }
-                    }
-                    if let Some(key) = &key {
-                        record_index.read_ahead(key, record.mod_index);
-                    }
-                    seen.extend(key);
-                }
-                drop(record_index);
-                token = page.next_token;
-                if token.is_empty() {
-                    break;
-                }
+                let token = page.next_token.clone();
+                // The voter reads the next page while this one is verified.
+                let following = async move {
+                    if token.is_empty() { Ok(None) } else { self.page(prefix, token, point.index).await.map(Some) }
+                };
+                let (verified, following) = join(verify_page(&self.record_index, &page), following).await;
+                take_page(&mut self.record_index.write(), &page, verified, point.index, &mut seen);
+                next = following?;
             }
         }
         let mut record_index = self.record_index.write();
-        record_index.lose_others(&seen, at_index);
+        record_index.lose_others(seen, at_index);
         record_index.correct_generations();
         record_index.follow_to(point.index);
         if self.guard.see(point.store_id, record_index.history()) {
@@ -201,6 +190,11 @@ impl Follower {
             tracing::error!(store = %point.store_id, "the store was replaced: nothing is written into it yet");
         }
         Ok(point)
+    }
+
+    async fn page(&self, prefix: &'static str, token: Bytes, at_least: u64) -> Result<ScanResponse, ClientError> {
+        let (prefix, wait_ms) = (Bytes::from_static(prefix.as_bytes()), READ_WAIT_MS);
+        self.client.scan(ScanRequest { prefix, token, at_least, wait_ms, ..ScanRequest::default() }).await
     }
 
     async fn take(&self, frame: &Frame, from: Point) -> Result<Point, FollowError> {
@@ -256,6 +250,54 @@ impl Follower {
             return Err(FollowError::Unverified("checkpoint older than the newest that was seen".to_owned()));
         }
         Ok(checkpoint)
+    }
+}
+
+/// Verifies the records of a large page on several processors, outside of the lock. Empty for a small page.
+async fn verify_page(record_index: &RwLock<RecordIndex>, page: &ScanResponse) -> Vec<Verified> {
+    if page.records.len() < RECORDS_PER_THREAD_MIN {
+        return Vec::new();
+    }
+    let verifier = record_index.read().verifier().clone();
+    let mut parts = Vec::new();
+    for part in page.records.chunks(page.records.len().div_ceil(cores()).max(RECORDS_PER_THREAD_MIN)) {
+        let (part, verifier) = (part.to_vec(), verifier.clone());
+        parts.push(blocking(move || {
+            let read = part.iter().map(|one| verifier.read_any_at(one.mod_index, &one.key, &one.value).ok());
+            // The record of the signing keys also changes the verifier.
+            read.map(|found| found.filter(|found| *found.key() != RecordKey::Signers)).collect::<Vec<Verified>>()
+        }));
+    }
+    try_join_all(parts).await.unwrap_or_default().into_iter().flatten().collect()
+}
+
+/// Adds the records of a page. The tail will continue after entry `tail_after`.
+fn take_page(
+    record_index: &mut RecordIndex,
+    page: &ScanResponse,
+    verified: Vec<Verified>,
+    tail_after: u64,
+    seen: &mut Seen,
+) {
+    let mut verified = verified.into_iter();
+    record_index.reach(page.at_index);
+    for record in &page.records {
+        let taken = match verified.next().flatten() {
+            Some(found) => record_index.take_verified(found, record.mod_index),
+            None => record_index.take(&record.key, &record.value, record.mod_index),
+        };
+        let key = RecordKey::parse(&record.key).ok();
+        if let Err(error) = taken {
+            tracing::error!(%error, "a record in the store failed verification");
+            // The tail reads newer records again: they may be signed by a key that is not known yet.
+            if let Some(key) = key.as_ref().filter(|_| record.mod_index <= tail_after) {
+                record_index.refuse(key, &error.source, record.mod_index);
+            }
+        }
+        if let Some(key) = &key {
+            record_index.read_ahead(key, record.mod_index);
+            seen.add(&record.key);
+        }
     }
 }
 

@@ -14,7 +14,7 @@ use cinnabar_authority_api::records::{
 use cinnabar_authority_api::{CertId, Generation, RecordKey, SecretName, ZoneId};
 
 use crate::digest::sha256;
-use crate::input::certificate::{IssuedBy, validity};
+use crate::input::certificate::LeafFields;
 use crate::limits::{FORMER_AT_ONCE, FORMER_MS_MIN, FORMER_UNDATED_MS};
 use crate::records::publisher::{Plan, PublishError, Publisher, Wrap};
 use crate::records::record_index::{CertInfo, RecordIndex, key_digest, secret_digest};
@@ -66,9 +66,9 @@ pub fn described(info: &CertInfo, is_remote: bool, acme: Option<AcmeIssued>) -> 
         id: info.candidate.id.clone(),
         spki_sha256: info.spki_sha256,
         leaf_sha256: info.leaf_sha256,
-        issuer: info.issued.issuer.clone(),
+        issuer: info.issuer.to_string(),
         // RFC 5280 allows 20 bytes, but a customer's CA may not care.
-        serial: info.issued.serial.chars().take(REASON_BYTES_MAX).collect(),
+        serial: hex::encode(&info.serial).chars().take(REASON_BYTES_MAX).collect(),
         hostnames: info.hostnames.clone(),
         not_after_s: info.candidate.not_after_s,
         is_remote,
@@ -78,7 +78,8 @@ pub fn described(info: &CertInfo, is_remote: bool, acme: Option<AcmeIssued>) -> 
 
 /// Fingerprint, serial number, end and issuer of a leaf for the audit log, from which a restore reads them.
 pub fn logged_leaf(leaf: &[u8]) -> String {
-    let (IssuedBy { issuer, serial }, not_after_s) = (IssuedBy::of(leaf), validity(leaf).map_or(0, |(_, end)| end));
+    let LeafFields { issuer, serial, validity: (_, not_after_s), .. } = LeafFields::of(leaf);
+    let serial = hex::encode(serial);
     format!("{} {serial:.REASON_BYTES_MAX$} {not_after_s} {issuer}", hex::encode(sha256(leaf)))
 }
 

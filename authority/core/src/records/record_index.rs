@@ -5,14 +5,17 @@
 //! Invariant: the record index contains only records that the verifier accepted. Chains and ciphertexts stay in the
 //! store: the record index keeps only what decisions need.
 
+mod certs;
 mod former;
 mod key_pairs;
+mod lookup;
 mod machines;
 mod missing;
 pub mod names;
 mod policies;
 mod requests;
 mod rotations;
+mod standings;
 mod uses;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -21,94 +24,36 @@ use std::sync::Arc;
 use cinnabar_abe::{Attributes, PolicyId};
 use cinnabar_authority_api::limits::CERT_ID_BYTES;
 use cinnabar_authority_api::records::{
-    Accepted, CaChange, Cert, Client, CompiledPolicy, Enrolled, FORMAT_OLDEST, Head, History, KeyType, Maker, Minted,
-    Mode, PolicyRef, Revoked, RevokedKey, Signers, Sni, State, System, TlsOptions, Token, Zone,
+    Accepted, CaChange, Cert, Client, Enrolled, FORMAT_OLDEST, Head, History, Maker, Minted, Mode, PolicyRef, Revoked,
+    RevokedKey, Signers, State, System, Token, Zone,
 };
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{
-    CertId, Checked, Fingerprint, Generation, Hostname, Kind, MachineId, PolicyKeyVersion, RecordError, RecordKey,
-    Schema, SchemaVersion, SecretName, Verifier, ZoneId, canary,
+    CertId, Checked, Generation, Hostname, Kind, MachineId, PolicyKeyVersion, RecordError, RecordKey, Schema,
+    SchemaVersion, SecretName, Verifier, ZoneId, canary,
 };
 use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::Revocations;
 use tokio::sync::Notify;
 
+use self::certs::Listed;
+pub use self::certs::{CertFields, CertInfo};
 pub use self::former::{FormerKeys, key_digest, secret_digest};
 pub use self::key_pairs::KeyPairs;
+use self::lookup::Lookup;
 pub use self::machines::MachineInfo;
-use self::names::{Candidate, Names};
+pub use self::missing::Seen;
+use self::names::Names;
 pub use self::policies::PolicyInfo;
 pub use self::requests::{RequestInfo, Requests};
 pub use self::rotations::{Replaced, Rotations};
+pub use self::standings::Standing;
+use self::standings::Standings;
 pub use self::uses::Uses;
 use self::uses::release;
-use crate::digest::sha256;
-use crate::input::certificate::{IssuedBy, key_id};
 use crate::limits::POLICY_KEY_MAX_AGE_MS_DEFAULT;
 use crate::metrics;
 use crate::records::holders::AttributePairs;
-
-/// A record's version, and the log entry that wrote it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Standing {
-    /// The record's version; 0 if there is none.
-    pub version: u64,
-    /// The log index that wrote it; 0 if there is none.
-    pub mod_index: u64,
-    /// Time of its signature, in milliseconds since 1970.
-    pub time_ms: u64,
-    /// Distinguishes it from other records with the same version.
-    pub fingerprint: Fingerprint,
-    /// Does it exist, rather than being deleted?
-    pub live: bool,
-    /// Does the store have a refused record in its place?
-    pub is_replaced: bool,
-}
-
-/// A certificate without its chain and its wrapped key.
-#[derive(Debug, Clone)]
-pub struct CertInfo {
-    /// Its names.
-    pub hostnames: Vec<Hostname>,
-    /// Kind of its key.
-    pub key_type: KeyType,
-    /// Its TLS settings.
-    pub tls: TlsOptions,
-    /// SHA-256 of its public key.
-    pub spki_sha256: [u8; 32],
-    /// Identifies its key pair, however the public key is encoded.
-    pub key_id: [u8; 32],
-    /// Policy that limits which machines may request signatures.
-    pub served_by: Option<CompiledPolicy>,
-    /// The policy key that its private key is wrapped to.
-    pub policy: PolicyRef,
-    /// The policy keys that it was wrapped to before.
-    pub earlier: Vec<PolicyRef>,
-    /// SHA-256 of the leaf.
-    pub leaf_sha256: [u8; 32],
-    /// The issuer and serial number of the leaf.
-    pub issued: IssuedBy,
-    /// The data that decides whether it serves its names.
-    pub candidate: Arc<Candidate>,
-}
-
-impl From<&Cert> for CertInfo {
-    fn from(cert: &Cert) -> Self {
-        Self {
-            hostnames: cert.hostnames.clone(),
-            key_type: cert.key_type,
-            tls: cert.tls,
-            spki_sha256: cert.spki_sha256,
-            key_id: key_id(&cert.chain[0]),
-            served_by: cert.served_by.clone(),
-            policy: cert.policy,
-            earlier: cert.earlier.clone(),
-            leaf_sha256: sha256(&cert.chain[0]),
-            issued: IssuedBy::of(&cert.chain[0]),
-            candidate: Arc::new(Candidate::from(cert)),
-        }
-    }
-}
 
 /// A record of the store that the record index refuses.
 #[derive(Debug, thiserror::Error)]
@@ -128,7 +73,7 @@ pub struct RecordIndex {
     /// The log entry of a refused record that replaced the signing keys; 0 for none.
     signers_forged_at: u64,
     ca: Option<CaChange>,
-    standings: HashMap<RecordKey, Standing>,
+    standings: Standings,
     systems: BTreeMap<Generation, System>,
     schemas: BTreeMap<SchemaVersion, Schema>,
     zones: BTreeMap<ZoneId, Zone>,
@@ -141,7 +86,7 @@ pub struct RecordIndex {
     rotations: Rotations,
     names: Names,
     key_pairs: KeyPairs,
-    sni: HashMap<Hostname, Sni>,
+    sni: HashMap<Hostname, Listed>,
     machines: BTreeMap<MachineId, MachineInfo>,
     past_issued: HashMap<MachineId, BTreeMap<Generation, (AttributePairs, Arc<Attributes>)>>,
     revoked: BTreeMap<MachineId, Revoked>,
@@ -162,8 +107,10 @@ pub struct RecordIndex {
     /// The new policies that each zone has created.
     minted: HashMap<ZoneId, Minted>,
     accepted: HashMap<ZoneId, HashMap<PolicyId, Accepted>>,
-    /// Number of a zone's certificates with the same leaf.
-    leaves: HashMap<(ZoneId, [u8; 32]), usize>,
+    /// Certificates by zone and leaf.
+    leaves: Lookup<[u8; 8]>,
+    /// Certificates by zone and public key.
+    public_keys: Lookup<[u8; 8]>,
     /// Increases with each change that can affect decisions about policies.
     changes: u64,
     /// Notified of each change after which keys may have to be wrapped again.
@@ -198,7 +145,7 @@ impl RecordIndex {
             signers: None,
             signers_forged_at: 0,
             ca: None,
-            standings: HashMap::new(),
+            standings: Standings::default(),
             systems: BTreeMap::new(),
             schemas: BTreeMap::new(),
             zones: BTreeMap::new(),
@@ -229,7 +176,8 @@ impl RecordIndex {
             uses: Uses::default(),
             minted: HashMap::new(),
             accepted: HashMap::new(),
-            leaves: HashMap::new(),
+            leaves: Lookup::default(),
+            public_keys: Lookup::default(),
             changes: 0,
             rewrap: Arc::default(),
             format: FORMAT_OLDEST,
@@ -329,15 +277,20 @@ impl RecordIndex {
     /// # Errors
     /// [`Rejected`]; then nothing is changed.
     pub fn take(&mut self, key: &[u8], record: &[u8], mod_index: u64) -> Result<bool, Rejected> {
-        let rejected = |source: RecordError| {
-            let kind = RecordKey::parse(key).map_or("unknown", |key| key.kind().as_str());
-            metrics::rejected(kind, source.reason()).increment(1);
-            Rejected { key: String::from_utf8_lossy(key).into_owned(), source }
-        };
         if key == Kind::Signers.prefix().as_bytes() {
-            self.verifier = self.verifier.learn(record).map_err(rejected)?;
+            self.verifier = self.verifier.learn(record).map_err(|source| rejected(key, source))?;
         }
-        let found = self.verifier.read_any_at(mod_index, key, record).map_err(rejected)?;
+        let found = self.verifier.read_any_at(mod_index, key, record).map_err(|source| rejected(key, source))?;
+        self.take_verified(found, mod_index)
+    }
+
+    /// As [`RecordIndex::take`], for a record that its verifier has read at `mod_index`; not for the signing keys.
+    pub(super) fn take_verified(
+        &mut self,
+        found: Checked<Option<AnyContent>>,
+        mod_index: u64,
+    ) -> Result<bool, Rejected> {
+        let rejected = |source: RecordError| rejected(&found.key().to_bytes(), source);
         let known = self.standing(found.key());
         if found.version() <= known.version && mod_index <= known.mod_index {
             return Ok(false);
@@ -377,11 +330,12 @@ impl RecordIndex {
         self.reach(mod_index);
         self.lost.remove(&key);
         self.raise_format(found.format());
-        let content = found.into_content();
+        let mut content = found.into_content();
+        let key = self.share_names(key, &mut content);
         self.count_change(key.kind());
         let live = content.is_some();
         let standing = Standing { version, mod_index, time_ms, fingerprint, live, is_replaced: false };
-        let before = self.standings.insert(key.clone(), standing);
+        let before = self.standings.insert(&key, standing);
         self.count_ended(&key, before.is_some_and(|before| before.version > 0 && !before.live), !live);
         match content {
             None => self.end(&key),
@@ -416,7 +370,7 @@ impl RecordIndex {
             Some(AnyContent::Challenge(challenge)) => self.requests.put_challenge(challenge),
             Some(AnyContent::Undo(undo)) => self.put_replaced(&undo),
             Some(AnyContent::Former(former)) => self.former.put(former),
-            Some(AnyContent::Sni(sni)) => drop(self.sni.insert(sni.hostname.clone(), sni)),
+            Some(AnyContent::Sni(sni)) => self.put_sni(sni),
             Some(AnyContent::Machine(machine)) => self.put_machine(machine),
             Some(AnyContent::PastIssued(past)) => {
                 if let Some(shared) = self.shared(past.issued.attributes) {
@@ -471,27 +425,6 @@ impl RecordIndex {
         &self.clients
     }
 
-    fn put_cert(&mut self, cert: Cert) {
-        let (info, Cert { zone, id, .. }) = (CertInfo::from(&cert), cert);
-        self.names.add(&info.hostnames, &info.candidate);
-        *self.leaves.entry((zone.clone(), info.leaf_sha256)).or_default() += 1;
-        self.uses.add(&zone, info.policy);
-        if let Some(before) = self.certs.get(&(zone.clone(), id.clone())) {
-            self.former.stored.remove(&(zone.clone(), before.spki_sha256, id.clone()));
-            self.key_pairs.remove(&zone, &id, before);
-        }
-        self.key_pairs.add(&zone, &id, &info);
-        self.former.stored.insert((zone.clone(), info.spki_sha256, id.clone()));
-        match self.certs.insert((zone.clone(), id), info) {
-            Some(before) => {
-                self.names.remove(&before.hostnames, &before.candidate);
-                release(&mut self.leaves, &(zone.clone(), before.leaf_sha256));
-                self.uses.remove(&zone, before.policy);
-            }
-            None => *self.keys.entry(zone).or_default() += 1,
-        }
-    }
-
     /// A set of attributes, stored once for all machines that have it.
     fn shared(&mut self, words: Vec<(String, String)>) -> Option<(AttributePairs, Arc<Attributes>)> {
         if let Some((words, attributes)) = self.attribute_sets.get_key_value(&words) {
@@ -511,16 +444,7 @@ impl RecordIndex {
                 self.zones.remove(zone);
             }
             RecordKey::Cert(zone, id) if canary::is_zone(zone) => self.end_canary(id),
-            RecordKey::Cert(zone, id) => {
-                if let Some(info) = self.certs.remove(&(zone.clone(), id.clone())) {
-                    self.names.remove(&info.hostnames, &info.candidate);
-                    self.key_pairs.remove(zone, id, &info);
-                    release(&mut self.leaves, &(zone.clone(), info.leaf_sha256));
-                    self.former.stored.remove(&(zone.clone(), info.spki_sha256, id.clone()));
-                    release(&mut self.keys, zone);
-                    self.uses.remove(zone, info.policy);
-                }
-            }
+            RecordKey::Cert(zone, id) => self.end_cert(zone, id),
             RecordKey::Secret(zone, name) => {
                 if let Some(policy) = self.secrets.remove(&(zone.clone(), name.clone())) {
                     self.rotations.put_earlier((zone.clone(), name.clone()), Vec::new());
@@ -561,7 +485,7 @@ impl RecordIndex {
 
     /// A record's version, and the log entry that wrote it.
     pub fn standing(&self, key: &RecordKey) -> Standing {
-        self.standings.get(key).copied().unwrap_or_default()
+        self.standings.get(key)
     }
 
     /// The verifier of its records.
@@ -641,14 +565,6 @@ impl RecordIndex {
         self.ended.get(zone).copied().unwrap_or(0)
     }
 
-    /// The certificate of a zone with this leaf.
-    pub fn cert_with_leaf<'a>(&'a self, zone: &'a ZoneId, leaf_sha256: &[u8; 32]) -> Option<&'a CertId> {
-        // Every upload asks this, and nearly none has the same leaf. Only if one does, the zone's certificates are
-        // searched.
-        self.leaves.get(&(zone.clone(), *leaf_sha256))?;
-        self.certs_of(zone).find(|(_, info)| info.leaf_sha256 == *leaf_sha256).map(|(id, _)| id)
-    }
-
     /// A number that changes with everything that can affect decisions about policies: generations, schema, machines.
     pub fn changes(&self) -> u64 {
         self.changes
@@ -692,11 +608,6 @@ impl RecordIndex {
     /// The certificates of each key pair.
     pub fn key_pairs(&self) -> &KeyPairs {
         &self.key_pairs
-    }
-
-    /// The `sni/` record of a name: the certificates that may serve it.
-    pub fn sni(&self, hostname: &Hostname) -> Option<&Sni> {
-        self.sni.get(hostname)
     }
 
     /// The policy keys that certificates and secrets are wrapped to.
@@ -762,6 +673,13 @@ impl RecordIndex {
             self.names.remove(&info.hostnames, &info.candidate);
         }
     }
+}
+
+/// Counts a rejection.
+fn rejected(key: &[u8], source: RecordError) -> Rejected {
+    let kind = RecordKey::parse(key).map_or("unknown", |key| key.kind().as_str());
+    metrics::rejected(kind, source.reason()).increment(1);
+    Rejected { key: String::from_utf8_lossy(key).into_owned(), source }
 }
 
 fn lowest_cert_id() -> CertId {

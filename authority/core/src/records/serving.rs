@@ -54,7 +54,7 @@ fn name(record_index: &RecordIndex, plan: &mut Plan, id: &CertId, fresh: Option<
     let mut candidates: Vec<&Candidate> = others.chain(fresh).collect();
     candidates.sort_by_key(|candidate| candidate.order());
     let certs = listed(candidates.into_iter());
-    let before = record_index.sni(hostname).map(|sni| sni.certs.as_slice()).unwrap_or_default();
+    let before = record_index.sni(hostname).map(|sni| sni.certs).unwrap_or_default();
     // A changed certificate rewrites even an equal list, so that a concurrent change of this name is planned again.
     let stored = record_index.names().of(hostname).iter().find(|stored| stored.id == *id);
     if certs == before && (certs.is_empty() || stored.map(Arc::as_ref) == fresh) {

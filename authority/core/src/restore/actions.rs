@@ -278,7 +278,7 @@ fn is_there(record_index: &RecordIndex, action: &Action) -> bool {
         RecordKey::Cert(..) => {
             let names = action.details.get("names").into_iter().flat_map(|names| names.split(' '));
             let mut names = names.filter_map(|name| name.parse::<Hostname>().ok()).peekable();
-            let certs = |name: &Hostname| record_index.sni(name).map(|sni| sni.certs.as_slice()).unwrap_or_default();
+            let certs = |name: &Hostname| record_index.sni(name).map(|sni| sni.certs).unwrap_or_default();
             let serves = |name: Hostname| {
                 certs(&name).iter().any(|cert| is_newer(&RecordKey::Cert(cert.zone.clone(), cert.id.clone())))
             };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cinnabar_authority_api::records::{FORMAT, KeyKind, Revoked, Sni};
+use cinnabar_authority_api::records::{FORMAT, KeyKind, Revoked};
 use cinnabar_authority_api::{MachineId, proto};
 use cinnabar_runtime::env::SystemClock;
 use serde_json::json;
@@ -83,7 +83,7 @@ async fn a_wrong_list_of_a_name_is_rewritten_at_the_start() {
     let short = world.stored(&upload_until(name, 3)).await;
     let publisher = &world.api.uploads.publisher;
     let cut = publisher.transact::<_, Problem>(|record_index| {
-        let mut sni = Sni::clone(record_index.sni(&name.parse().unwrap()).unwrap());
+        let mut sni = record_index.sni(&name.parse().unwrap()).unwrap();
         sni.certs.truncate(1);
         let mut plan = Plan::new();
         plan.put(sni);

@@ -36,7 +36,7 @@ impl World {
     pub fn serving(&self, hostname: &str) -> Vec<(KeyKind, String)> {
         let record_index = self.api.uploads.publisher.record_index().read();
         let sni = record_index.sni(&hostname.parse().unwrap());
-        sni.into_iter().flat_map(|sni| &sni.certs).map(|cert| (cert.kind, cert.id.to_string())).collect()
+        sni.into_iter().flat_map(|sni| sni.certs).map(|cert| (cert.kind, cert.id.to_string())).collect()
     }
 }
 

@@ -162,7 +162,7 @@ fn first_inside(der: &[u8]) -> Option<&[u8]> {
 // === Contents of the leaf ===
 
 /// First and last second of a certificate's validity.
-fn seconds(certificate: &X509Certificate<'_>) -> [u64; 2] {
+pub(super) fn seconds(certificate: &X509Certificate<'_>) -> [u64; 2] {
     let validity = certificate.validity();
     [validity.not_before, validity.not_after].map(|time| u64::try_from(time.timestamp()).unwrap_or(0))
 }
@@ -171,23 +171,6 @@ fn seconds(certificate: &X509Certificate<'_>) -> [u64; 2] {
 pub fn validity(leaf: &[u8]) -> Option<(u64, u64)> {
     let (_, leaf) = X509Certificate::from_der(leaf).ok()?;
     Some(seconds(&leaf).into())
-}
-
-/// Issuer and serial number: the data by which an issuer knows a leaf.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct IssuedBy {
-    /// Its issuer, in a few printable words.
-    pub issuer: String,
-    /// The serial number, hexadecimal.
-    pub serial: String,
-}
-
-impl IssuedBy {
-    /// Reads a leaf that was already checked; empty if the bytes are not a certificate.
-    pub fn of(leaf: &[u8]) -> Self {
-        let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return Self::default() };
-        Self { issuer: issuer(&leaf), serial: hex::encode(leaf.raw_serial()) }
-    }
 }
 
 /// Describes a leaf that was already checked.

@@ -93,8 +93,11 @@ fn key_type(leaf: &X509Certificate<'_>) -> Result<KeyType, CertificateError> {
 /// Identifies the key pair of a leaf that was already checked. Public keys whose private keys reveal each other get the
 /// same id: it covers only an RSA key's modulus or a point's first coordinate, and nothing of their encoding.
 pub fn key_id(leaf: &[u8]) -> [u8; 32] {
-    let Ok((_, parsed)) = X509Certificate::from_der(leaf) else { return sha256(leaf) };
-    let key: &[u8] = &parsed.public_key().subject_public_key.data;
+    X509Certificate::from_der(leaf).map_or_else(|_| sha256(leaf), |(_, parsed)| id_of_key(&parsed))
+}
+
+pub(super) fn id_of_key(leaf: &X509Certificate<'_>) -> [u8; 32] {
+    let key: &[u8] = &leaf.public_key().subject_public_key.data;
     let number = match key.len() {
         ED25519_KEY_BYTES => key,
         // A checked RSA key is longer than these.

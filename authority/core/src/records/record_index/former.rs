@@ -1,4 +1,4 @@
-//! Former keys in the record index, and the records of a zone that have the same key pair.
+//! Former keys in the record index.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
@@ -7,10 +7,10 @@ use cinnabar_authority_api::{CertId, SecretName, ZoneId};
 use parking_lot::Mutex;
 
 use super::uses::release;
-use super::{CertInfo, RecordIndex, lowest_cert_id};
+use super::{RecordIndex, lowest_cert_id};
 use crate::digest::sha256;
 
-/// Ids or slots by zone and key.
+/// Slots by zone and key.
 type ByKey = BTreeSet<(ZoneId, [u8; 32], CertId)>;
 
 /// The `former/` records. Only `all` has the orphans: they are not the present zone's.
@@ -21,8 +21,6 @@ pub struct FormerKeys {
     free: BTreeSet<(ZoneId, CertId)>,
     counts: HashMap<ZoneId, usize>,
     slots: ByKey,
-    /// The stored certificates.
-    pub(super) stored: ByKey,
     /// Is a policy key exposed? Emptied by every change that can affect the answer.
     pub verdicts: Mutex<HashMap<PolicyRef, bool>>,
 }
@@ -40,13 +38,6 @@ pub fn key_digest(subject: &FormerKey) -> [u8; 32] {
         FormerKey::Secret(name) => secret_digest(name),
         FormerKey::OldValue(name) => sha256(format!("old value/{name}").as_bytes()),
     }
-}
-
-/// Zone and id of the entries with this key.
-fn with_key(entries: &ByKey, zone: &ZoneId, digest: [u8; 32]) -> Vec<(ZoneId, CertId)> {
-    let from_first = entries.range((zone.clone(), digest, lowest_cert_id())..);
-    let same = from_first.take_while(|(owner, key, _)| owner == zone && *key == digest);
-    same.map(|(_, _, id)| (zone.clone(), id.clone())).collect()
 }
 
 impl FormerKeys {
@@ -88,7 +79,9 @@ impl FormerKeys {
 
     /// Those of a zone with this key pair or secret.
     pub fn with_key(&self, zone: &ZoneId, digest: [u8; 32]) -> Vec<&Former> {
-        with_key(&self.slots, zone, digest).iter().filter_map(|name| self.all.get(name)).collect()
+        let from_first = self.slots.range((zone.clone(), digest, lowest_cert_id())..);
+        let same = from_first.take_while(|(owner, key, _)| owner == zone && *key == digest);
+        same.filter_map(|(_, _, slot)| self.all.get(&(zone.clone(), slot.clone()))).collect()
     }
 
     /// The slots of a zone that have a tombstone, from `first` on and then from the beginning.
@@ -104,17 +97,12 @@ impl RecordIndex {
         &self.former
     }
 
-    /// The stored certificates of a zone with this key pair.
-    pub fn stored_with_key(&self, zone: &ZoneId, spki_sha256: [u8; 32]) -> Vec<&CertInfo> {
-        with_key(&self.former.stored, zone, spki_sha256).iter().filter_map(|name| self.certs.get(name)).collect()
-    }
-
     /// Is this certificate or secret stored, still or again? Then the stored record stands for it in lists.
     pub fn is_stored(&self, former: &Former) -> bool {
         match &former.subject {
             FormerKey::Cert(cert) => {
                 let mut serving = cert.hostnames.first().into_iter().flat_map(|name| self.names.of(name));
-                serving.any(|one| self.leaves.contains_key(&(one.zone.clone(), cert.leaf_sha256)))
+                serving.any(|one| self.cert_with_leaf(&one.zone, &cert.leaf_sha256).is_some())
             }
             FormerKey::Request(..) | FormerKey::OldValue(_) => false,
             FormerKey::Secret(name) => {

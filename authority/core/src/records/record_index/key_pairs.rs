@@ -1,38 +1,47 @@
 //! Certificates by zone and key pair, so that no upload searches all certificates of its zone.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::iter::successors;
 
 use cinnabar_authority_api::{CertId, ZoneId};
 
 use super::CertInfo;
-use crate::digest::sha256;
+use super::lookup::{Lookup, in_zone, short_digest};
 
-/// Zone, [`CertInfo::key_id`], and a digest of the certificate's limits.
-type Position = (ZoneId, [u8; 32], [u8; 32]);
+/// A digest of zone and key id, and one of the certificate's limits.
+type Position = ([u8; 16], [u8; 16]);
 
 /// The certificates of each key pair, in sets with equal limits; no set is empty.
 #[derive(Debug, Default)]
-pub struct KeyPairs(BTreeMap<Position, BTreeSet<CertId>>);
+pub struct KeyPairs(Lookup<Position>);
 
 impl KeyPairs {
     /// The certificates of a zone with this key pair, in sets with equal policy, `served_by` and minimum TLS version.
-    pub fn of<'a>(&'a self, zone: &ZoneId, key_id: [u8; 32]) -> impl Iterator<Item = &'a BTreeSet<CertId>> + use<'a> {
-        self.0.range((zone.clone(), key_id, [0; 32])..=(zone.clone(), key_id, [u8::MAX; 32])).map(|(_, ids)| ids)
+    pub fn of<'a>(
+        &'a self,
+        zone: &ZoneId,
+        key_id: [u8; 32],
+    ) -> impl Iterator<Item = impl Iterator<Item = &'a CertId> + use<'a>> + use<'a> {
+        let key_pair: [u8; 16] = in_zone(zone, &key_id);
+        let from =
+            move |limits: u128| self.0.first_from((key_pair, limits.to_be_bytes())).filter(|at| at.0 == key_pair);
+        let sets = successors(from(0), move |at: &Position| from(u128::from_be_bytes(at.1).checked_add(1)?));
+        sets.map(move |at| self.set(at))
     }
 
-    pub(super) fn add(&mut self, zone: &ZoneId, id: &CertId, info: &CertInfo) {
-        self.0.entry(position(zone, info)).or_default().insert(id.clone());
+    fn set(&self, position: Position) -> impl Iterator<Item = &CertId> {
+        self.0.of(position).map(|candidate| &candidate.id)
     }
 
-    pub(super) fn remove(&mut self, zone: &ZoneId, id: &CertId, info: &CertInfo) {
-        let position = position(zone, info);
-        if self.0.get_mut(&position).is_some_and(|ids| ids.remove(id) && ids.is_empty()) {
-            self.0.remove(&position);
-        }
+    pub(super) fn add(&mut self, info: &CertInfo) {
+        self.0.add(position(info), &info.candidate);
+    }
+
+    pub(super) fn remove(&mut self, info: &CertInfo) {
+        self.0.remove(position(info), &info.candidate);
     }
 }
 
-fn position(zone: &ZoneId, info: &CertInfo) -> Position {
+fn position(info: &CertInfo) -> Position {
     let limits = format!("{} {} {:?}", info.policy.id.0, info.tls.min_tls_version, info.served_by);
-    (zone.clone(), info.key_id, sha256(limits.as_bytes()))
+    (in_zone(&info.candidate.zone, &info.key_id), short_digest(limits.as_bytes()))
 }

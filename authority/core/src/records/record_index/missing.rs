@@ -4,14 +4,25 @@
 //! Invariant: the content of a missing record stays in force, as it does at the edge nodes, and its next version can be
 //! written.
 
-use std::collections::HashSet;
 use std::sync::Arc;
 
 use cinnabar_authority_api::records::Revoked;
 use cinnabar_authority_api::{Fingerprint, Kind, RecordError, RecordKey};
 use tokio::sync::Notify;
 
+use super::lookup::short_digest;
 use super::{RecordIndex, Standing};
+
+/// Digests of the keys that a scan has found.
+#[derive(Debug, Default)]
+pub struct Seen(Vec<[u8; 16]>);
+
+impl Seen {
+    /// Adds a key of the store.
+    pub fn add(&mut self, key: &[u8]) {
+        self.0.push(short_digest(key));
+    }
+}
 
 impl RecordIndex {
     /// Notes that the store no longer has a record although there is no tombstone; returns whether the store had it
@@ -20,25 +31,27 @@ impl RecordIndex {
         if *key == RecordKey::Signers {
             self.signers_forged_at = 0;
         }
-        let Some(known) = self.standings.get_mut(key) else { return false };
-        let was_there = std::mem::take(&mut known.mod_index) != 0;
+        let known = self.standing(key);
+        let was_there = known.mod_index != 0;
         if known.version == 0 {
             self.standings.remove(key);
         } else if was_there {
+            self.standings.insert(key, Standing { mod_index: 0, ..known });
             self.miss(key);
         }
         was_there
     }
 
     /// As [`RecordIndex::lose`], for every record that a scan of the whole store did not find at this index.
-    pub fn lose_others(&mut self, seen: &HashSet<RecordKey>, at_index: u64) {
-        let is_gone =
-            |(key, known): &(&RecordKey, &Standing)| (1..=at_index).contains(&known.mod_index) && !seen.contains(*key);
-        let gone: Vec<RecordKey> = self.standings.iter().filter(is_gone).map(|(key, _)| key.clone()).collect();
+    pub fn lose_others(&mut self, mut seen: Seen, at_index: u64) {
+        seen.0.sort_unstable();
+        let is_seen = |key: &RecordKey| seen.0.binary_search(&short_digest(&key.to_bytes())).is_ok();
+        let written = self.standings.iter().filter(|(_, known)| (1..=at_index).contains(&known.mod_index));
+        let gone: Vec<RecordKey> = written.map(|(key, _)| key).filter(|key| !is_seen(key)).collect();
         for key in gone {
             self.lose(&key);
         }
-        if !seen.contains(&RecordKey::Signers) {
+        if !is_seen(&RecordKey::Signers) {
             self.signers_forged_at = 0;
         }
     }
@@ -57,8 +70,8 @@ impl RecordIndex {
             self.signers_forged_at = mod_index;
             return;
         }
-        let known = self.standings.entry(key.clone()).or_default();
-        (known.mod_index, known.is_replaced) = (mod_index, true);
+        let known = self.standing(key);
+        self.standings.insert(key, Standing { mod_index, is_replaced: true, ..known });
         if known.version > 0 {
             self.miss(key);
         }
@@ -68,8 +81,9 @@ impl RecordIndex {
     /// Treats a record as an old one that somebody restored: it is written again, with a higher version than any that
     /// readers may know.
     pub fn doubt(&mut self, key: &RecordKey) {
-        if let Some(known) = self.standings.get_mut(key).filter(|known| known.mod_index > 0) {
-            (known.fingerprint, known.is_replaced) = (Fingerprint::default(), true);
+        let known = self.standing(key);
+        if known.mod_index > 0 {
+            self.standings.insert(key, Standing { fingerprint: Fingerprint::default(), is_replaced: true, ..known });
             self.miss(key);
         }
     }

@@ -14,7 +14,7 @@ use cinnabar_authority_api::{CertId, Hostname, ZoneId};
 use crate::input::certificate::validity;
 
 /// A certificate that may serve its names.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Candidate {
     /// Its zone.
     pub zone: ZoneId,
@@ -33,7 +33,12 @@ pub struct Candidate {
 impl From<&Cert> for Candidate {
     fn from(cert: &Cert) -> Self {
         // The certificate was checked when it was uploaded.
-        let (not_before_s, not_after_s) = validity(&cert.chain[0]).unwrap_or((0, 0));
+        Self::new(cert, validity(&cert.chain[0]).unwrap_or((0, 0)))
+    }
+}
+
+impl Candidate {
+    pub(super) fn new(cert: &Cert, (not_before_s, not_after_s): (u64, u64)) -> Self {
         Self {
             zone: cert.zone.clone(),
             id: cert.id.clone(),
@@ -43,15 +48,13 @@ impl From<&Cert> for Candidate {
             not_after_s,
         }
     }
-}
 
-impl Candidate {
     /// Sort order: latest upload first.
     pub fn order(&self) -> (Reverse<u64>, &CertId) {
         (Reverse(self.uploaded_ms), &self.id)
     }
 
-    fn listed(&self) -> SniCert {
+    pub(super) fn listed(&self) -> SniCert {
         SniCert { kind: self.kind, zone: self.zone.clone(), id: self.id.clone() }
     }
 }
@@ -63,7 +66,7 @@ pub struct Names(HashMap<Hostname, Vec<Arc<Candidate>>>);
 impl Names {
     pub(super) fn add(&mut self, hostnames: &[Hostname], candidate: &Arc<Candidate>) {
         for hostname in hostnames {
-            let candidates = self.0.entry(hostname.clone()).or_default();
+            let candidates = self.0.entry(hostname.clone()).or_insert_with(|| Vec::with_capacity(1));
             let at = candidates.partition_point(|other| other.order() < candidate.order());
             candidates.insert(at, candidate.clone());
         }
@@ -78,6 +81,11 @@ impl Names {
                 }
             }
         }
+    }
+
+    /// The stored copy of a hostname.
+    pub(super) fn stored(&self, hostname: &Hostname) -> Option<&Hostname> {
+        self.0.get_key_value(hostname).map(|(stored, _)| stored)
     }
 
     /// The certificates of a hostname, the latest upload first.

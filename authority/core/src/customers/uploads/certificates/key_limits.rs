@@ -127,8 +127,8 @@ fn others<'a>(
     cert: &'a Cert,
     key_id: [u8; 32],
 ) -> impl Iterator<Item = (&'a CertId, Limits)> {
-    record_index.key_pairs().of(&cert.zone, key_id).filter_map(move |ids| {
-        let id = ids.iter().find(|id| **id != cert.id)?;
+    record_index.key_pairs().of(&cert.zone, key_id).filter_map(move |mut ids| {
+        let id = ids.find(|id| **id != cert.id)?;
         let info = record_index.certs().get(&(cert.zone.clone(), id.clone()))?;
         Some((id, Limits::of(record_index, info)?))
     })

@@ -28,7 +28,7 @@ use crate::limits::{FORMER_AT_ONCE, KEYS_PER_UNDO, UNDO_ENDED_AT_ONCE, UNDO_MS, 
 use crate::problem::{Code, Problem, not_found};
 use crate::records::exposed::is_key_exposed;
 use crate::records::publisher::{Plan, TRIES_MAX};
-use crate::records::record_index::{CertInfo, RecordIndex, Replaced};
+use crate::records::record_index::{RecordIndex, Replaced};
 use crate::records::{former, serving};
 use crate::words::count;
 
@@ -156,7 +156,7 @@ impl<'a> UndoContext<'a> {
     fn returning(&self, zone: &ZoneId, id: &CertId) -> Option<&'a Replaced> {
         let key = RecordKey::Cert(zone.clone(), id.clone());
         let copy = self.record_index.rotations().replaced_by(&key).filter(|copy| copy.until_ms >= self.now_ms)?;
-        let CertInfo { policy, earlier, .. } = &copy.cert;
+        let (policy, earlier) = (&copy.cert.policy, &copy.cert.earlier);
         let opens = self.record_index.policy(policy).is_some_and(|info| info.record.state.decrypts());
         let is_known = || may_be_known(self.record_index, &self.exposure, policy, earlier);
         (self.record_index.standing(&key).live && opens && !is_known()).then_some(copy)
