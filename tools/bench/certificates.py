@@ -5,9 +5,9 @@
 PROGRAMS is a directory with cinnabar, cinnabar-authority and cinnabar-issuer. Each build gets its own voter, which
 cinnabar-fixtures fills (tools/fixtures/src/bulk.rs). The builds run one after the other, with default settings.
 
-- First copy: time until a process is ready that has never read the certificates. The authority keeps no copy on disk,
-  so this is its first start after the store was filled.
-- Start: time until it is ready again after a stop.
+- First copy: time until an empty edge node signs under the last certificate. The authority keeps no copy on disk, so
+  its figure is that of its first start after the store was filled.
+- Start: time until a process is ready again after a stop.
 - Memory: resident memory after that start, once the process is idle. An edge node has verified every record by then.
 """
 
@@ -61,7 +61,7 @@ class Process:
         self.command, self.log, self.admin, self.probe = command, log, admin, probe
 
     def __enter__(self):
-        began = time.monotonic()
+        self.began = time.monotonic()
         with open(self.log, "w") as log:
             self.child = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
         try:
@@ -69,7 +69,7 @@ class Process:
         except BaseException:
             self.__exit__()
             raise
-        self.ready_s = time.monotonic() - began
+        self.ready_s = time.monotonic() - self.began
         return self
 
     def __exit__(self, *_):
@@ -221,6 +221,8 @@ def measure(programs, fixtures, certificates):
         progress("edge node")
         with system.start("edge") as first:
             wait_for("a signature under the last certificate", lambda: system.signs(certificates - 1))
+            # A node that replays the log is ready at the first signed head, before it has the certificates.
+            first.ready_s = time.monotonic() - first.began
         with system.start("edge") as edge:
             wait_for("a signature under the first certificate", lambda: system.signs(0))
             return figures | {"edge": edge.figures(first)}
@@ -238,7 +240,8 @@ def main():
     ours = measure(options.programs.resolve(), fixtures, options.certificates)
     baseline = options.baseline and measure(options.baseline.resolve(), fixtures, options.certificates)
     rows = []
-    print(f"{f'{options.certificates:,} certificates':34}{'this build':>11}" + ("   baseline  ratio" if baseline else ""))
+    title = f"{options.certificates:,} certificates"
+    print(f"{title:34} this build" + ("   baseline  ratio" if baseline else ""))
     for process, figures in ours.items():
         for name, value in figures.items():
             row = {"process": process, "figure": name, "certificates": options.certificates, "value": value}
