@@ -25,8 +25,12 @@ pub const REFUSED_MAX: usize = 4 * 1024;
 pub const THROTTLES_MAX: usize = 1024;
 /// Log entries whose changes are applied together.
 pub const CHANGES_AT_ONCE: usize = 256;
-/// Records from the reading at the start that are verified together: about 20 ms of work.
+/// Records from the reading at the start that are verified together, between two looks at new changes.
 pub const VERIFIED_AT_ONCE: usize = 512;
+/// Records in one share of the work when the whole copy is read.
+pub const READ_AT_ONCE: usize = 256;
+/// Threads that read the whole copy; the node may be serving meanwhile.
+pub const READERS_MAX: usize = 4;
 /// Maximum age of fresh heads and checkpoints, in milliseconds: 30 heads, 300 heartbeats.
 pub const FRESH_MS: u64 = 5 * 60 * 1000;
 

@@ -19,6 +19,7 @@ mod generations;
 mod history;
 mod kept;
 mod notices;
+mod scan;
 mod signers;
 mod standing;
 #[cfg(test)]

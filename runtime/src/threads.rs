@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -24,6 +25,33 @@ pub fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
 #[must_use]
 pub fn cores() -> usize {
     if simulation::is_on() { SIMULATED_CORES } else { std::thread::available_parallelism().map_or(1, usize::from) }
+}
+
+/// Maps items on this thread and others, together at most `threads_max` and one for each processor. The results have
+/// the order of the items. Blocks.
+pub fn map_in_parallel<I: Sync, T: Send>(items: &[I], threads_max: usize, map: impl Fn(&I) -> T + Sync) -> Vec<T> {
+    if simulation::is_on() || items.len() < 2 {
+        return items.iter().map(map).collect();
+    }
+    let (next, results) = (AtomicUsize::new(0), Mutex::new(Vec::with_capacity(items.len())));
+    let work = || {
+        loop {
+            let at = next.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(at) else { return };
+            let result = map(item);
+            results.lock().push((at, result));
+        }
+    };
+    std::thread::scope(|scope| {
+        for _ in 1..cores().min(threads_max).min(items.len()) {
+            // If the system has no thread, the others do the work.
+            let _ = std::thread::Builder::new().spawn_scoped(scope, work);
+        }
+        work();
+    });
+    let mut results = results.into_inner();
+    results.sort_unstable_by_key(|(at, _)| *at);
+    results.into_iter().map(|(_, result)| result).collect()
 }
 
 /// Blocks this thread. A simulation does not wait: no other thread could change anything.

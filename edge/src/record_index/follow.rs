@@ -12,19 +12,17 @@ use cinnabar_authority_api::records::{Content, PolicyIdField, PolicyRef, State a
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{Checked, Fingerprint, Generation, Kind, RecordError, RecordKey, Verifier};
 use cinnabar_kv::changes::After;
-use cinnabar_kv::replica::Reader;
 use cinnabar_kv::state::scan::ScanError;
 use cinnabar_kv::state::{Changes, Record, State};
 use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Shutdown, simulation};
 
-use super::history;
 use super::kept::KeptHistory;
 use super::standing::{KeyHash, Standing, Standings, key_hash};
 use super::throttles::Throttles;
 use super::world::World;
-use super::{Inner, RecordIndex, Unusable};
+use super::{Inner, RecordIndex, Unusable, history, scan};
 use crate::limits::{CHANGES_AT_ONCE, VERIFIED_AT_ONCE};
 
 /// Maximum time between two checks of what causes no notification: whether the copy is on disk, and whether it can be
@@ -40,12 +38,14 @@ pub(super) struct Position {
     unverified_after: Option<Bytes>,
 }
 
-/// A record of a large kind with the version that it claims. Its key is not kept: there may be a million.
-struct Claim {
-    hash: KeyHash,
-    version: u64,
-    fingerprint: Fingerprint,
-    kind: Kind,
+/// A record that a reading of the whole copy found.
+enum Scanned {
+    /// A record of a large kind, with the version that it claims. Its key is not kept: there may be a million.
+    Claimed { hash: KeyHash, version: u64, fingerprint: Fingerprint, kind: Kind },
+    /// A record that was verified or refused.
+    Decided(Box<Verified>),
+    /// The key and value of a throttle.
+    Throttle(Box<(Bytes, Bytes)>),
 }
 
 /// A record as it arrived.
@@ -328,37 +328,44 @@ impl RecordIndex {
         Ok(found)
     }
 
+    /// Verifies a record of a small kind; compares the version that any other one claims with the known one.
+    fn scanned(
+        &self,
+        key: &Bytes,
+        record: &Record,
+        known: &Standings,
+        history: Option<KeptHistory>,
+    ) -> Option<Scanned> {
+        let Some(parsed) = parse(key) else {
+            return Throttles::has_key(key).then(|| Scanned::Throttle(Box::new((key.clone(), record.value.clone()))));
+        };
+        let (hash, kind, fingerprint) = (key_hash(key), parsed.kind(), Fingerprint::of(&record.value));
+        let taken: ReceivedRecord = if is_small(kind) {
+            self.verified(key, &record.value, record.mod_index, history).into()
+        } else {
+            let claimed = self.shared.verifier.load().claimed_version(&record.value).map_err(Unusable::from);
+            match claimed.and_then(|version| known.claimed(&hash, version, fingerprint)) {
+                Ok(Standing { version, .. }) => return Some(Scanned::Claimed { hash, version, fingerprint, kind }),
+                Err(why) => ReceivedRecord::Bad(why),
+            }
+        };
+        Some(Scanned::Decided(Box::new((parsed, hash, taken))))
+    }
+
     /// Reads every record at one index; false when the copy cannot be read now.
     fn read_again(&self, place: &mut Position, current: &Arc<State>) -> bool {
-        let mut found: Vec<Verified> = Vec::new();
-        let (mut claims, mut throttles) = (Vec::new(), Throttles::default());
+        if self.shared.local.check_serving().is_err() {
+            return false;
+        }
         self.learn_stored(current);
-        let verifier = self.shared.verifier.load_full();
         let begun = self.begun(current);
         let history = begun.as_ref().map(|begun| begun.history).or(self.shared.inner.load().kept.history);
         // Versions start again with a restore.
         let known = if begun.is_some() { Standings::default() } else { self.shared.inner.load().standings.clone() };
-        let reader = Reader::new(self.shared.local.clone(), self.shared.clock.clone());
-        let scanned = reader.scan(b"", |key, record| {
-            if let Some(parsed) = parse(key) {
-                let (hash, kind) = (key_hash(key), parsed.kind());
-                if is_small(kind) {
-                    found.push((parsed, hash, self.verified(key, &record.value, record.mod_index, history).into()));
-                    return true;
-                }
-                let fingerprint = Fingerprint::of(&record.value);
-                let claimed = verifier.claimed_version(&record.value).map_err(Unusable::from);
-                match claimed.and_then(|version| known.claimed(&hash, version, fingerprint)) {
-                    Ok(Standing { version, .. }) => claims.push(Claim { hash, version, fingerprint, kind }),
-                    Err(why) => found.push((parsed, hash, ReceivedRecord::Bad(why))),
-                }
-            } else if Throttles::has_key(key) {
-                throttles.take(key, Some(&record.value));
-            }
-            true
-        });
-        let index = match scanned {
-            Ok(index) => index,
+        let scanned =
+            scan::filter_map(current, &*self.shared.clock, |key, record| self.scanned(key, record, &known, history));
+        let (index, scanned) = match scanned {
+            Ok(scanned) => scanned,
             Err(error) => {
                 tracing::warn!(%error, "cannot read the local copy; retrying");
                 return false;
@@ -382,8 +389,7 @@ impl RecordIndex {
                 inner.forked = false;
                 inner.head_to_check = inner.kept.head;
             }
-            inner.take_all(found, claims, index);
-            inner.throttles = throttles;
+            inner.take_all(scanned, index);
         });
         self.shared.changed.send_modify(|count| *count += 1);
         self.everything_changed();
@@ -423,26 +429,33 @@ impl Inner {
     }
 
     /// Applies every record that the copy contains at one index.
-    fn take_all(&mut self, mut found: Vec<Verified>, claims: Vec<Claim>, index: u64) {
+    fn take_all(&mut self, scanned: Vec<Vec<Scanned>>, index: u64) {
+        let (mut found, mut missing) = (Vec::new(), self.standings.accepted());
+        self.throttles = Throttles::default();
+        for record in scanned.into_iter().flatten() {
+            match record {
+                Scanned::Decided(verified) => found.push(*verified),
+                Scanned::Throttle(throttle) => self.throttles.take(&throttle.0, Some(&throttle.1[..])),
+                Scanned::Claimed { hash, version, fingerprint, kind } => {
+                    missing.remove(&hash);
+                    // Checked again: a request may have refused the key during the scan.
+                    match self.standings.claimed(&hash, version, fingerprint) {
+                        Ok(standing) => self.standings.accept(hash, standing),
+                        Err(why) => {
+                            crate::metrics::rejected(kind.as_str(), why.reason()).increment(1);
+                            self.standings.refuse(hash, 0, why);
+                        }
+                    }
+                }
+            }
+        }
         self.keep_one_active(Vec::new(), &mut found);
         let mut world = self.world.to_read_again();
-        let mut missing = self.standings.accepted();
         for (key, hash, taken) in found {
             missing.remove(&hash);
             self.take(&mut world, &key, hash, taken, index);
         }
         world.end_reading();
-        for Claim { hash, version, fingerprint, kind } in claims {
-            missing.remove(&hash);
-            // Checked again: a request may have refused the key during the scan.
-            match self.standings.claimed(&hash, version, fingerprint) {
-                Ok(standing) => self.standings.accept(hash, standing),
-                Err(why) => {
-                    crate::metrics::rejected(kind.as_str(), why.reason()).increment(1);
-                    self.standings.refuse(hash, 0, why);
-                }
-            }
-        }
         for hash in missing {
             crate::metrics::rejected("unknown", Unusable::Deleted.reason()).increment(1);
             self.standings.refuse(hash, 0, Unusable::Deleted);
