@@ -14,7 +14,7 @@ use cinnabar_kv::log::{Log, LogEntry, LogOptions, LogPoint, purged_file};
 use cinnabar_kv::metrics::Metrics;
 use cinnabar_kv::server::resp::Parser;
 use cinnabar_kv::snapshot;
-use cinnabar_kv::state::{Item, Outcome, State};
+use cinnabar_kv::state::{Item, Outcome, Selection, State, fuzz};
 use cinnabar_kv::store::{self, Engine, MemoryEngine};
 use cinnabar_kv::table::{Format, Reader, write_line};
 use cinnabar_kv::value_cache::{self, PartKey, ValueCache};
@@ -26,7 +26,8 @@ pub const RECORD_HEADER_BYTES: usize = 64;
 /// Name of the first file of a log.
 pub const FIRST_FILE: &str = "00000000000000000001.log";
 const PAYLOAD_BYTES_MAX: usize = 64 * 1024;
-const SNAPSHOT_HASH_BYTES: usize = 32;
+/// Bytes of a snapshot file before its header; the last four are the header's length.
+const SNAPSHOT_START_BYTES: usize = 13;
 
 /// A record of the log, with checksum and chain head as they should be; gives its point.
 pub fn record(out: &mut Vec<u8>, before: &LogPoint, term: u64, synced: u64, payload: &[u8]) -> LogPoint {
@@ -133,7 +134,7 @@ pub fn log_entry(mut data: &[u8]) -> bool {
 }
 
 /// The value that [`value_file`] stores under the key `k`.
-pub const VALUE: [u8; 300] = [b'v'; 300];
+pub const VALUE: [u8; 600] = [b'v'; 600];
 
 /// The bytes of a state's only value file: cleaning can walk through them, and a read gives the written value or an
 /// error.
@@ -143,7 +144,7 @@ pub fn value_file(data: &[u8]) -> bool {
         rest = &rest[item.bytes() as usize..];
     }
     let dir = tempfile::tempdir().expect("a directory");
-    let engine = store::open(dir.path(), 1 << 20).expect("an empty engine");
+    let engine = store::open(dir.path()).expect("an empty engine");
     let open = || State::open(engine.clone(), 0);
     let (state, mut writer) = open().expect("an empty state opens");
     let ops = vec![Op::Put { key: Key::new(&b"k"[..]).expect("a key"), value: VALUE.to_vec().into() }];
@@ -168,6 +169,14 @@ pub fn value_file(data: &[u8]) -> bool {
     true
 }
 
+/// A sorted table with any index, blocks and buckets: reads end, and give an entry or report damage.
+pub fn sstable(data: &[u8]) -> bool {
+    let Some((mode, data)) = data.split_first() else { return false };
+    let dir = tempfile::tempdir().expect("a directory");
+    let read = fuzz::read_table(dir.path(), data, mode & 1 == 1);
+    read.inspect_err(|error| assert!(error.is_damage(), "{error}")).unwrap_or(false)
+}
+
 /// A frame as a replica receives it.
 pub fn frame(data: &[u8]) -> bool {
     let Ok(frame) = Frame::decode(data) else { return false };
@@ -181,10 +190,12 @@ pub fn frame(data: &[u8]) -> bool {
 pub fn snapshot_file(data: &[u8]) -> bool {
     let Some((mode, data)) = data.split_first() else { return false };
     let mut bytes = data.to_vec();
-    if mode & 1 == 1 && bytes.len() > SNAPSHOT_HASH_BYTES {
-        bytes.truncate(bytes.len() - SNAPSHOT_HASH_BYTES);
-        let hash = blake3::hash(&bytes);
-        bytes.extend_from_slice(hash.as_bytes());
+    if mode & 1 == 1
+        && let Some(([.., a, b, c, d], rest)) = bytes.split_first_chunk_mut::<SNAPSHOT_START_BYTES>()
+        && let Some(header) = rest.get_mut(..u32::from_le_bytes([*a, *b, *c, *d]) as usize)
+        && let Some((header, checksum)) = header.split_last_chunk_mut::<4>()
+    {
+        *checksum = crc32c::crc32c(header).to_le_bytes();
     }
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("fetched.snap");
@@ -195,11 +206,11 @@ pub fn snapshot_file(data: &[u8]) -> bool {
         Ok(())
     });
     let engine: Arc<dyn Engine> = Arc::new(MemoryEngine::default());
-    let imported = snapshot::import(&path, &engine);
+    let imported = snapshot::import(&path, engine, &Selection::default(), |_| {}).map(|(_, records)| records);
     assert_eq!(checked.is_ok(), imported.is_ok(), "{checked:?}, {imported:?}");
     let Ok(header) = checked else { return false };
     assert_eq!(records, header.records);
-    let (state, _) = State::open(engine, 0).expect("what was imported opens");
+    let (state, _) = State::start(imported.expect("as above"), 0).expect("what was imported opens");
     assert_eq!((state.point().applied, state.point().state_hash), (header.point(), header.state_hash));
     true
 }

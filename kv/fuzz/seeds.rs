@@ -6,6 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
+use cinnabar_kv::state::fuzz;
 use cinnabar_kv_api::{ClientId, Command, Condition, Entry, Frame, Key, Op, SignedCheckpoint, StoreId, Write};
 
 use crate::bodies;
@@ -93,7 +94,8 @@ pub fn all() -> Vec<Seed> {
     vec![
         ("log_file", bodies::log_file, log_file()),
         ("log_entry", bodies::log_entry, log_entry()),
-        ("value_file", bodies::value_file, [&b"k\x01\0\x2c\x01\0\0k"[..], &bodies::VALUE].concat()),
+        ("value_file", bodies::value_file, [&b"\x01\0\x58\x02\0\0k"[..], &bodies::VALUE].concat()),
+        ("sstable", bodies::sstable, [vec![0], fuzz::sample_table()].concat()),
         ("value_cache", bodies::value_cache, [&[1, 1, 100][..], &[0; 254]].concat()),
         ("frame", bodies::frame, frame()),
         ("snapshot_file", bodies::snapshot_file, snapshot_file()),

@@ -199,6 +199,7 @@ mod tests {
         let store = |byte| Some(("prod".parse().unwrap(), StoreId([byte; 16])));
         let point = Point {
             applied,
+            partitions: Default::default(),
             state_hash: Default::default(),
             records: 0,
             record_bytes: 0,

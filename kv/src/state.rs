@@ -11,6 +11,8 @@
 mod apply;
 mod damage;
 mod flusher;
+#[doc(hidden)]
+pub mod fuzz;
 pub mod hash;
 mod import;
 mod meta;

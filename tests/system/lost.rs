@@ -52,7 +52,7 @@ fn a_replica_on_a_state_of_a_newer_format_does_not_start_and_keeps_it() {
     let tree = state.join(fs::read_to_string(state.join("CURRENT")).unwrap().trim());
     // docs/formats.md, "Manifest": it begins with its format and ends with a checksum.
     let set_format = |format: u8| {
-        let engine = SledEngine::open(&tree, 1 << 20).unwrap();
+        let engine = SledEngine::open(&tree).unwrap();
         let mut point = without_checksum(&engine.get(b"m").unwrap().unwrap()).unwrap().to_vec();
         let before = std::mem::replace(&mut point[0], format);
         engine.commit(vec![(b"m".to_vec(), Some(with_checksum(&point)))]).unwrap();

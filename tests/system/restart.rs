@@ -72,7 +72,7 @@ fn a_backup_of_a_later_term_is_restored_as_another_store() {
     assert_ne!(status["store_id"], made["store_id"]);
 }
 
-/// A large record; [`LARGE`] of them fill several of the engine's segments.
+/// A large record; [`LARGE`] of them are in a value file.
 fn large(n: usize) -> (String, String) {
     (format!("operator/{n}"), format!("{n:02}").repeat(30_000))
 }

@@ -126,6 +126,14 @@ fn stolen_files_open_only_what_is_reported_as_exposed() {
     });
     let new = fingerprint(&upload(&fixture, "new", &[]).unwrap());
     fixture.core.cluster.operate("voter1", ["kv", "backup", "--out", backup(&fixture).to_str().unwrap()]).unwrap();
+    // Logs are purged, so the thief must find records without them.
+    for files in [backup(&fixture), fixture.core.cluster.node("voter1").data.join("state")] {
+        let mut reader = Thief::new(CLUSTER.parse().unwrap());
+        eventually(READY_MAX, "the thief finds the record in a backup, and in a state", || {
+            reader.read_files(&files);
+            reader.seen().contains(&new).then_some(())
+        });
+    }
     // The revoked machine ran all the time, with its identity.
     steal(&fixture, &mut revoked, "ams");
     for thief in [&mut revoked, &mut restricted] {

@@ -116,8 +116,11 @@ impl Store {
         }
     }
 
+    /// All stored keys except those of sessions.
     fn stored_keys(&self) -> Vec<Bytes> {
-        self.nodes[0].state().keys_from(b"", b"", 100_000).unwrap()
+        let mut keys = self.nodes[0].state().snapshot().keys_from(b"", b"", 100_000).unwrap();
+        keys.retain(|key| !key.starts_with(state::hash::SESSION_PREFIX));
+        keys
     }
 }
 
@@ -279,7 +282,7 @@ impl Model {
 }
 
 fn moves() -> impl Strategy<Value = Vec<(u8, Vec<Edit>)>> {
-    let length = prop_oneof![8 => Just(3), 2 => Just(81), 2 => Just(82), 1 => Just(70_000)];
+    let length = prop_oneof![8 => Just(3), 2 => Just(470), 2 => Just(471), 1 => Just(70_000)];
     let value = proptest::option::weighted(0.7, (any::<u8>(), length).prop_map(|(byte, n)| Bytes::from(vec![byte; n])));
     let edit = (0..8u8, value, proptest::bool::weighted(0.25));
     let edit = edit.prop_map(|(key, value, expires): (u8, _, bool)| Edit {
@@ -311,7 +314,7 @@ proptest! {
             store.maintain();
         }
         let live = model.committed.values().filter(|edit| edit.expires_ms == 0);
-        let parts = |bytes: usize| if bytes <= 81 { 0 } else { bytes.div_ceil(state::namespace::PART_BYTES) };
+        let parts = |bytes: usize| if bytes <= 470 { 0 } else { bytes.div_ceil(state::namespace::PART_BYTES) };
         let records: usize = live.map(|edit| 1 + parts(edit.value.as_ref().unwrap().len())).sum();
         prop_assert_eq!(store.stored_keys().len(), records + 2, "{:?}", store.stored_keys());
         prop_assert_eq!(store.space().unwrap().status.history_bytes, 0);
@@ -403,7 +406,7 @@ fn a_reader_sees_only_its_namespaces_and_a_removal_leaves_nothing() {
         ["a", "b", "c", "d", "t", "u"].map(|key| Op::Put { key: Key::new(key).unwrap(), value: Bytes::new() }).into();
     let client = ClientId([1; 16]);
     store.apply(&Command::Write(Write { client, sequence: 1, answered_below: 0, conditions: Vec::new(), ops }));
-    let before = store.act(write((0..200).map(|n| put(n.to_string(), vec![0; 100])).collect())).unwrap();
+    let before = store.act(write((0..200).map(|n| put(n.to_string(), vec![0; 500])).collect())).unwrap();
     let user = |group: &str| Access::User(LocalUser { users: Vec::new(), groups: vec![group.to_owned()] }.into());
     for (access, records) in [(Access::All, 206), (Access::Core, 6), (user("www-data"), 200), (user("other"), 0)] {
         assert_eq!(scan(&store.nodes[0], &access, "", At::Tip).unwrap().len(), records, "{access:?}");

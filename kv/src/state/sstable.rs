@@ -93,6 +93,29 @@ pub struct Index {
     pub last_key: Vec<u8>,
 }
 
+impl Index {
+    /// Corrects the checksums of the blocks and buckets in any bytes, so that a fuzzer gets past them.
+    pub fn mend(&self, bytes: &mut [u8]) {
+        let mut offset = 0;
+        while offset < self.blocks_end as usize
+            && let Some(&[low, high]) = bytes.get(offset + 4..offset + BLOCK_HEADER_BYTES)
+        {
+            let end = offset + BLOCK_HEADER_BYTES + usize::from(u16::from_le_bytes([low, high]));
+            let Some((expected, covered)) = bytes.get_mut(offset..end).and_then(<[u8]>::split_first_chunk_mut) else {
+                break;
+            };
+            *expected = checksum(offset, covered);
+            offset = end.next_multiple_of(BLOCK_ALIGNMENT);
+        }
+        let start = (self.blocks_end as usize).next_multiple_of(BUCKET_BYTES);
+        let buckets = bytes.get_mut(start..).unwrap_or_default().as_chunks_mut::<BUCKET_BYTES>().0;
+        for (offset, bucket) in (start..).step_by(BUCKET_BYTES).zip(buckets) {
+            let checksum = checksum(offset, &bucket[4..]);
+            bucket[..4].copy_from_slice(&checksum);
+        }
+    }
+}
+
 /// A table's file, as the manifest lists it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TableFile {

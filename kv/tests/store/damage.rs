@@ -1,7 +1,7 @@
-//! Bits that flip in a running node's value files: the node reports the damage, and repairs it from another node.
+//! Bits that flip in a running node's files: the node reports the damage, and repairs it from parity or another node.
 
 use std::os::unix::fs::FileExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use cinnabar_kv::local::Local;
@@ -13,7 +13,7 @@ use cinnabar_runtime::Role;
 use crate::fixture::{Counted, Pki, Storage, TestNode, TestReplica, soon, until, voter, write};
 use crate::hostile::{Hostile, Script};
 use crate::joining::{led, voter_of};
-use crate::snapshots::purge;
+use crate::snapshots::{purge, snapshot_of};
 
 /// A value that is stored in a value file, and that no write puts into the cache.
 fn long(fill: u8) -> Bytes {
@@ -24,6 +24,20 @@ fn long(fill: u8) -> Bytes {
 fn value_file(local: &Local) -> PathBuf {
     local.make_durable().unwrap();
     local.state().engine().dir().unwrap().join("0000000001.values")
+}
+
+/// The file of a small state's only table, with everything that is applied.
+pub fn table_file(local: &Local) -> PathBuf {
+    local.make_durable().unwrap();
+    let files = std::fs::read_dir(local.state().engine().dir().unwrap()).unwrap().map(|entry| entry.unwrap().path());
+    files.filter(|path| path.extension().is_some_and(|end| end == "sst")).max().unwrap()
+}
+
+/// Changes a file in place, so that a node that has mapped it sees the change.
+pub fn edit(path: &Path, change: impl FnOnce(&mut [u8])) {
+    let mut bytes = std::fs::read(path).unwrap();
+    change(&mut bytes);
+    std::fs::OpenOptions::new().write(true).open(path).unwrap().write_all_at(&bytes, 0).unwrap();
 }
 
 /// Flips one bit of the value that [`long`] made.
@@ -149,22 +163,14 @@ async fn a_damaged_record_can_be_overwritten_under_an_open_scan_which_ends_its_r
     let now_ms = pki.env.clock.unix_ms();
     let scan = state.open_scan(now_ms).unwrap();
     write(&pki.client(Role::Authority, &nodes[0].address), "a", "new").await;
-    assert!(matches!(state.scan_page(scan, now_ms, b"", &Bytes::new(), 9, 9_000), Err(ScanError::Lost)));
+    let page = state.scan_page(scan, now_ms, b"", &Bytes::new(), 9, 9_000);
+    assert!(matches!(page, Err(ScanError::Store(error)) if error.is_damage()));
     until("the report ends", || state.damage().count() == 0).await;
     assert_eq!(state.get(b"a").unwrap().record.unwrap().value, "new");
 }
 
-/// Replaces the head of the record `a` in the engine; returns the old one.
-fn replace_head(local: &Local, head: Vec<u8>) -> Vec<u8> {
-    local.make_durable().unwrap();
-    let engine = local.state().engine().clone();
-    let old = engine.get(b"ka").unwrap().unwrap().to_vec();
-    engine.commit(vec![(b"ka".to_vec(), Some(head))]).unwrap();
-    old
-}
-
 #[tokio::test]
-async fn an_entry_that_needs_a_lost_head_ends_neither_a_voter_nor_a_replica() {
+async fn an_entry_that_needs_a_damaged_table_ends_neither_a_voter_nor_a_replica() {
     let pki = Pki::new();
     let nodes = [voter(&pki, "v1").await];
     let node = &nodes[0];
@@ -173,16 +179,33 @@ async fn an_entry_that_needs_a_lost_head_ends_neither_a_voter_nor_a_replica() {
     let mut replica = TestReplica::open(&pki, "r1", dir.path(), Storage::OnDisk, &[&node.address], None);
     replica.run();
     replica.reaches(node).await;
-    replace_head(&replica.local, vec![0; 56]);
-    let intact = replace_head(node.local(), vec![0; 56]);
-    let client = pki.client(Role::Authority, &node.address);
-    let restore = async {
-        until("the voter waits", || node.local().is_stale()).await;
-        replace_head(node.local(), intact);
-    };
-    tokio::join!(write(&client, "a", "new"), restore);
+    // The record `a` begins the first block. The second half of a small table is its parity: the replica loses both.
+    edit(&table_file(&replica.local), |bytes| {
+        bytes[8] ^= 1;
+        bytes[bytes.len() / 2 + 8] ^= 1;
+    });
+    assert!(replica.local.get(b"a").is_err());
+    edit(&table_file(node.local()), |bytes| bytes[8] ^= 1);
+    write(&pki.client(Role::Authority, &node.address), "a", "new").await;
+    assert_eq!(node.local().get(b"b").unwrap().record.unwrap().value, long(b'b'));
     assert_eq!(voter_of(node).ended(), None);
     replica.reaches(node).await;
     assert_eq!(replica.value("a").unwrap(), "new");
     replica.stop().await;
+}
+
+/// The thief (`tests/thief`) searches raw bytes. If values were compressed or split, it would find nothing to open.
+#[tokio::test]
+async fn every_value_is_in_one_piece_in_the_state_and_in_its_snapshot() {
+    let pki = Pki::new();
+    let node = voter(&pki, "v1").await;
+    let client = pki.client(Role::Authority, &node.address);
+    let values = [(1, 100), (2, 512), (3, 513), (4, 20_000)].map(|(fill, length)| Bytes::from(vec![fill; length]));
+    for (n, value) in values.iter().enumerate() {
+        write(&client, &format!("key/{n}"), value.clone()).await;
+    }
+    let state = [table_file(node.local()), value_file(node.local())].map(|path| std::fs::read(path).unwrap()).concat();
+    for file in [state.into(), snapshot_of(&node).await] {
+        assert!(values.iter().all(|value| file.windows(value.len()).any(|bytes| bytes == &value[..])));
+    }
 }

@@ -4,9 +4,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_kv::files::{with_checksum, without_checksum};
 use cinnabar_kv::limits::SNAPSHOT_HEADER_BYTES_MAX;
 use cinnabar_kv::log::{LogEntry, LogPoint};
 use cinnabar_kv::snapshot::Header;
+use cinnabar_kv::state::hash::SESSION_PREFIX;
 use cinnabar_kv_api::proto::SnapshotChunk;
 use cinnabar_kv_api::{Checkpoint, Entry, Frame, SignedCheckpoint, StateHash, StoreId, codec};
 use cinnabar_runtime::Role;
@@ -386,19 +388,22 @@ pub type SharedForger = Arc<Forger>;
 pub struct SnapshotFile {
     format: u8,
     pub header: Header,
-    /// Space, key, mod index, value: sessions, then records, each by key.
+    /// Kind, key, mod index and value, by key. The file must have all values.
     pub records: Vec<(u8, Bytes, u64, Bytes)>,
 }
 
 /// Bytes of a snapshot file before its header, and of a record before its key.
 const START_BYTES: usize = 13;
 const RECORD_START_BYTES: usize = 15;
+const HEADER_FORMAT: u8 = 2;
 
 impl SnapshotFile {
     pub fn read(file: &Bytes) -> Self {
         let length = u32::from_le_bytes(file[9..START_BYTES].try_into().unwrap()) as usize;
         let mut rest = file.slice(START_BYTES..);
-        let header = codec::decode::<Header, SNAPSHOT_HEADER_BYTES_MAX>("header", 1, &rest.split_to(length));
+        let header = rest.split_to(length);
+        let header = without_checksum(&header).unwrap();
+        let header = codec::decode::<Header, SNAPSHOT_HEADER_BYTES_MAX>("header", HEADER_FORMAT, header);
         let mut records = Vec::new();
         while rest[0] != 0xff {
             let start = rest.split_to(RECORD_START_BYTES);
@@ -410,15 +415,15 @@ impl SnapshotFile {
         Self { format: file[8], header: header.unwrap(), records }
     }
 
-    /// Encodes the file, with its hash recomputed.
+    /// Encodes the file, with the checksum of its header recomputed.
     pub fn write(&self) -> Bytes {
-        let header = codec::encode(1, &self.header);
+        let header = with_checksum(&codec::encode(HEADER_FORMAT, &self.header));
         let mut out = b"CINNASNP".to_vec();
         out.push(self.format);
         out.extend_from_slice(&u32::try_from(header.len()).unwrap().to_le_bytes());
         out.extend_from_slice(&header);
-        for (space, key, mod_index, value) in &self.records {
-            out.push(*space);
+        for (kind, key, mod_index, value) in &self.records {
+            out.push(*kind);
             out.extend_from_slice(&u16::try_from(key.len()).unwrap().to_le_bytes());
             out.extend_from_slice(&mod_index.to_le_bytes());
             out.extend_from_slice(&u32::try_from(value.len()).unwrap().to_le_bytes());
@@ -426,23 +431,16 @@ impl SnapshotFile {
             out.extend_from_slice(value);
         }
         out.push(0xff);
-        checksummed(out)
+        out.into()
     }
 
     /// Corrects the counts in the header.
     pub fn recount(&mut self) {
-        let records = self.records.iter().filter(|record| record.0 == b'k');
+        let records = self.records.iter().filter(|record| !record.1.starts_with(SESSION_PREFIX));
         self.header.record_bytes = records.clone().map(|(_, key, _, value)| (key.len() + value.len()) as u64).sum();
         self.header.records = records.count() as u64;
         self.header.sessions = self.records.len() as u64 - self.header.records;
     }
-}
-
-/// Appends a file's hash.
-pub fn checksummed(mut file: Vec<u8>) -> Bytes {
-    let hash = blake3::hash(&file);
-    file.extend_from_slice(hash.as_bytes());
-    file.into()
 }
 
 /// The chunks of a file, as an honest node sends them, except for their size.

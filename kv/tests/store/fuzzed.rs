@@ -21,15 +21,15 @@ fn every_seed_is_sound_and_every_regression_input_holds() {
 #[test]
 fn a_damaged_file_is_seen_unless_its_checksums_are_made_right() {
     for (target, body, mut seed) in seeds::all() {
-        if !["log_file", "snapshot_file"].contains(&target) {
+        if !["log_file", "sstable", "snapshot_file"].contains(&target) {
             continue;
         }
-        // A byte of a long value: only a checksum detects the change.
+        // A byte of a value: only a checksum detects the change.
         let at = seed.windows(8).rposition(|bytes| bytes == b"vvvvvvvv").unwrap();
         seed[at] = b'w';
         assert!(!body(&seed), "{target}");
-        // The first byte requests repaired checksums: a log is then valid, but a snapshot's state hash still differs.
+        // The first byte requests repaired checksums: only a snapshot's state hash still detects the change.
         seed[0] = 1;
-        assert_eq!(body(&seed), target == "log_file", "{target}");
+        assert_eq!(body(&seed), target != "snapshot_file", "{target}");
     }
 }

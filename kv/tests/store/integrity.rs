@@ -5,13 +5,14 @@ use bytes::Bytes;
 use cinnabar_kv::local::ReadError;
 use cinnabar_kv::log::LogPoint;
 use cinnabar_kv::replica::{Reader, TailEnd};
-use cinnabar_kv::state::hash::{Space, digest};
 use cinnabar_kv_api::proto::TailRequest;
 use cinnabar_kv_api::{Entry, Frame, StateHash};
 use cinnabar_runtime::{Env, Role};
 use futures::StreamExt;
 use tokio::sync::watch;
+use xxhash_rust::xxh3::xxh3_64;
 
+use crate::damage::{edit, table_file};
 use crate::fixture::{Counted, Pki, Recording, Storage, TestNode, TestReplica, until, voter, write, write_many};
 use crate::forge::{Signer, chained, join};
 use crate::hostile::{Hostile, Script, message, open};
@@ -23,17 +24,20 @@ fn lie(signer: &Signer, genuine: &Frame) -> Bytes {
     Frame { checkpoint: signer.sign(&checkpoint), ..genuine.clone() }.encode()
 }
 
-/// Changes a stored value and its digest, as an attacker with access to the disk can.
-fn alter_on_disk(replica: &TestReplica, key: &str) {
-    replica.local.make_durable().unwrap();
-    let state = replica.local.state();
-    let stored_key = [b"k", key.as_bytes()].concat();
-    let mut head = state.engine().get(&stored_key).unwrap().expect("it is stored").to_vec();
-    let mod_index = u64::from_le_bytes(head[..8].try_into().unwrap());
-    head[44] ^= 1;
-    let digest = digest(Space::Record, key.as_bytes(), mod_index, &head[44..]);
-    head[12..44].copy_from_slice(&digest);
-    state.engine().commit(vec![(stored_key, Some(head))]).unwrap();
+/// Changes a short value and the checksum of its block, as an attacker with access to the disk can.
+fn alter_on_disk(replica: &TestReplica, value: &[u8]) {
+    edit(&table_file(&replica.local), |table| {
+        let at = table.windows(value.len()).position(|bytes| bytes == value).expect("it is stored");
+        table[at] ^= 1;
+        // A block is `checksum u32 | length u16 | entries`, and begins at a multiple of 8.
+        let end_of = |block: usize| block + 6 + usize::from(u16::from_le_bytes([table[block + 4], table[block + 5]]));
+        let mut block = 0;
+        while end_of(block) <= at {
+            block = end_of(block).next_multiple_of(8);
+        }
+        let checksum = xxh3_64(&table[block + 4..end_of(block)]) as u32 ^ block as u32;
+        table[block..block + 4].copy_from_slice(&checksum.to_le_bytes());
+    });
 }
 
 struct Scene {
@@ -118,16 +122,16 @@ async fn a_state_that_contradicts_a_checkpoint_is_not_served_until_another_is_fe
 }
 
 #[tokio::test]
-async fn a_record_that_was_changed_in_the_engine_is_found_when_it_is_written_over() {
+async fn a_record_that_was_changed_in_its_table_is_found_when_it_is_written_over() {
     let scene = Scene::new().await;
     let client = scene.pki.client(Role::Authority, &scene.node.address);
     let counted = Counted::here();
     let dir = tempfile::tempdir().unwrap();
-    // Closed and reopened: the cache has the verified record, not the stored one.
     scene.replica(dir.path(), Storage::OnDisk, &[]).stop().await;
     let upstreams = [&scene.node.address[..]];
     let mut replica = TestReplica::open(&scene.pki, "r1", dir.path(), Storage::OnDisk, &upstreams, None);
-    alter_on_disk(&replica, "key/0003");
+    alter_on_disk(&replica, b"value 3 of key");
+    assert_eq!(replica.value("key/0003").unwrap(), "walue 3 of key");
     replica.run();
     write(&client, "key/0004", "elsewhere").await;
     replica.reaches(&scene.node).await;

@@ -1,13 +1,16 @@
-//! Memory and disk space of the store. Each test measures in its own process, because objects that the engine has not
-//! freed yet, and free memory that an allocator keeps, stay for the whole process.
+//! Memory and disk space of the store. Each test measures in its own process, because free memory that an allocator
+//! keeps stays for the whole process.
 
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
 use cinnabar_kv::local::{Local, LocalOptions};
 use cinnabar_kv::log::{LogEntry, LogPoint};
-use cinnabar_kv::store::{Engine, SledEngine};
+use cinnabar_kv::snapshot::Dump;
+use cinnabar_kv::state::{Outcome, State, StateWriter};
+use cinnabar_kv::store::{self, MemoryEngine};
 use cinnabar_kv_api::{ClientId, Command as Entry, Key, Op, StoreId, Write};
 use cinnabar_runtime::Allocator;
 
@@ -19,7 +22,7 @@ static ALLOCATOR: Allocator = Allocator;
 
 const MIB: u64 = 1024 * 1024;
 /// Memory that an install may use in addition to the process's memory before it: with 230 MiB of records of 1 KiB, and
-/// with 1 GiB if `STATE_MIB=1024`. The index of the engine's pages grows with the number of records, and is included.
+/// with 1 GiB if `STATE_MIB=1024`.
 const INSTALL_MEMORY_BYTES_MAX: u64 = 64 * MIB;
 
 /// A line of this process's status, in bytes: `VmRSS` now, `VmHWM` at its highest.
@@ -50,32 +53,34 @@ fn records() -> u64 {
     mib * MIB / VALUE_BYTES as u64
 }
 
-/// Writes a snapshot file, about 3 % larger than its values.
-fn snapshot_file(path: &Path) {
-    let options = LocalOptions { cache_bytes: 0, ..LocalOptions::default() };
-    let local = Local::open(options).unwrap();
-    let mut last = LogPoint::default();
-    let mut apply = |command: Entry| {
-        let (payload, index) = (command.to_payload(), last.index + 1);
-        last = LogPoint { index, term: 1, head: last.head.next(index, 1, &payload) };
-        local.apply(&[LogEntry { point: last, payload }]).unwrap();
-    };
-    apply(Entry::Genesis { cluster: "acme".parse().unwrap(), store_id: StoreId([7; 16]) });
-    let keys: Vec<u64> = (0..records()).collect();
-    for (n, keys) in (1..).zip(keys.chunks(512)) {
-        let put = |n: &u64| Op::Put {
-            key: Key::new(format!("operator/{n:024}").into_bytes()).unwrap(),
-            value: scrambled(*n, VALUE_BYTES).into(),
-        };
-        apply(Entry::Write(Write {
-            client: ClientId([1; 16]),
-            sequence: n,
-            answered_below: n,
-            conditions: Vec::new(),
-            ops: keys.iter().map(put).collect(),
-        }));
+fn apply(writer: &mut StateWriter, command: &Entry) {
+    let (last, payload) = (writer.state().point().applied, command.to_payload());
+    let point = LogPoint { index: last.index + 1, term: 1, head: last.head.next(last.index + 1, 1, &payload) };
+    let outcomes = writer.apply_range(&[LogEntry { point, payload }]).unwrap().outcomes;
+    assert!(matches!(outcomes[0], Outcome::Done { .. } | Outcome::Written { .. }), "{outcomes:?}");
+}
+
+fn genesis() -> Entry {
+    Entry::Genesis { cluster: "acme".parse().unwrap(), store_id: StoreId([7; 16]) }
+}
+
+/// Writes the records with these numbers.
+fn fill(writer: &mut StateWriter, records: Range<u64>, value: impl Fn(u64) -> Vec<u8>) {
+    let put =
+        |n: &u64| Op::Put { key: Key::new(format!("operator/{n:024}").into_bytes()).unwrap(), value: value(*n).into() };
+    for keys in records.collect::<Vec<_>>().chunks(512) {
+        let (sequence, ops) = (writer.state().applied_index(), keys.iter().map(put).collect());
+        let write = Write { client: ClientId([1; 16]), sequence, answered_below: sequence, conditions: vec![], ops };
+        apply(writer, &Entry::Write(write));
     }
-    local.open_dump(|_| ()).0.write(path, None).unwrap();
+}
+
+/// Writes a snapshot file, about 5 % larger than its values.
+fn snapshot_file(path: &Path) {
+    let (state, mut writer) = State::open(Arc::new(MemoryEngine::default()), 0).unwrap();
+    apply(&mut writer, &genesis());
+    fill(&mut writer, 0..records(), |n| scrambled(n, VALUE_BYTES));
+    Dump::new(state.snapshot()).write(path, None).unwrap();
 }
 
 #[test]
@@ -104,14 +109,13 @@ fn installing_a_snapshot_takes_little_memory() {
     assert!(more <= INSTALL_MEMORY_BYTES_MAX, "{} MiB above {} MiB", more / MIB, idle / MIB);
 }
 
-/// Items of one batch and batches that write each key once: 24 MiB.
-const ITEMS: u64 = 3072;
-const BATCHES: u64 = 26;
-const ITEM_BYTES: usize = 300;
-const OVERWRITES: u64 = 6;
-/// Memory that the engine may take while it writes them all again; with nothing freed it took 967 and 261 MiB.
-const OVERWRITE_MEMORY_BYTES_MAX: u64 = 160 * MIB;
-const OVERWRITE_DISK_BYTES_MAX: u64 = 140 * MIB;
+/// Records that are overwritten, and bytes of their values, which are in tables: 12 MiB, written 13 times.
+const ITEMS: u64 = 24 * 1024;
+const ITEM_BYTES: usize = 512;
+const OVERWRITES: u64 = 12;
+/// Both are less than what is written.
+const OVERWRITE_MEMORY_BYTES_MAX: u64 = 140 * MIB;
+const OVERWRITE_DISK_BYTES_MAX: u64 = 80 * MIB;
 
 #[test]
 fn overwritten_values_stay_neither_in_memory_nor_on_disk() {
@@ -119,21 +123,15 @@ fn overwritten_values_stay_neither_in_memory_nor_on_disk() {
         let dir = tempfile::tempdir().unwrap();
         return child::run("memory::overwritten_values_stay_neither_in_memory_nor_on_disk", dir.path());
     };
-    let engine: Arc<dyn Engine> = Arc::new(SledEngine::open(&dir.join("engine"), 16 * MIB).unwrap());
+    let (state, mut writer) = State::open(store::open(&dir.join("state")).unwrap(), 0).unwrap();
+    apply(&mut writer, &genesis());
     let idle = begin();
     for round in 0..=OVERWRITES {
-        for batch in 0..BATCHES {
-            let item = |n: u64| {
-                let key = (batch * ITEMS + n).to_be_bytes().to_vec();
-                (key, Some(scrambled(round * ITEMS * BATCHES + batch * ITEMS + n, ITEM_BYTES)))
-            };
-            engine.commit((0..ITEMS).map(item).collect()).unwrap();
-            if batch % 8 == 7 {
-                engine.make_durable().unwrap();
-            }
-        }
+        fill(&mut writer, 0..ITEMS, |n| scrambled(round * ITEMS + n, ITEM_BYTES));
+        state.make_durable().unwrap();
     }
-    let (more, disk) = (memory("VmHWM") - idle, engine.disk_bytes());
+    state.retire();
+    let (more, disk) = (memory("VmHWM") - idle, state.engine().disk_bytes());
     println!("{} MiB above {} MiB, {} MiB on disk", more / MIB, idle / MIB, disk / MIB);
     assert!(more <= OVERWRITE_MEMORY_BYTES_MAX && disk <= OVERWRITE_DISK_BYTES_MAX, "{more} {disk}");
 }

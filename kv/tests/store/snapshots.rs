@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_kv::local::{Local, LocalOptions};
+use cinnabar_kv::state::hash::SESSION_PREFIX;
 use cinnabar_kv_api::{ChainHead, Frame, StateHash, StoreId};
 use cinnabar_runtime::{Identity, Revocation, Role};
 use futures::{StreamExt, stream};
@@ -13,7 +14,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::fixture::{Counted, Pki, Recording, Storage, TestNode, TestReplica, soon, until, voter, write, write_many};
-use crate::forge::{Signer, SnapshotFile, checksummed, chunks, flipped, join, other_history};
+use crate::forge::{Signer, SnapshotFile, chunks, flipped, join, other_history};
 use crate::hostile::{Hostile, Script};
 
 /// A key whose value the new snapshot changes.
@@ -128,14 +129,14 @@ fn alter(file: &SnapshotFile, change: impl FnOnce(&mut SnapshotFile)) -> Bytes {
 }
 
 fn record(file: &SnapshotFile, key: &str) -> usize {
-    file.records.iter().position(|record| record.0 == b'k' && record.1 == key.as_bytes()).unwrap()
+    file.records.iter().position(|record| record.1 == key.as_bytes()).unwrap()
 }
 
 /// Files whose records differ from the signed state.
 fn altered_records(new: &SnapshotFile) -> Vec<Case> {
     let at = record(new, KEY);
     let index = new.header.index;
-    let hash = "its records hash to";
+    let hash = "do not hash to";
     vec![
         ("a byte of a value", alter(new, |file| file.records[at].3 = flipped(&file.records[at].3, 1)), hash),
         ("a byte of a key", alter(new, |file| file.records[at].1 = Bytes::from_static(b"early/0001")), hash),
@@ -161,7 +162,8 @@ fn altered_records(new: &SnapshotFile) -> Vec<Case> {
         (
             "a session less, counted",
             alter(new, |file| {
-                assert_eq!(file.records.remove(0).0, b's');
+                let session = file.records.iter().position(|record| record.1.starts_with(SESSION_PREFIX));
+                file.records.remove(session.unwrap());
                 file.recount();
             }),
             hash,
@@ -174,6 +176,21 @@ fn altered_records(new: &SnapshotFile) -> Vec<Case> {
                 file.recount();
             }),
             "out of order",
+        ),
+        (
+            "a value left out, as for a cache",
+            alter(new, |file| (file.records[at].0, file.records[at].3) = (b'h', vec![7; 600].into())),
+            "a record without its value",
+        ),
+        (
+            "a record of an unlisted namespace",
+            alter(new, |file| file.records.push((b'k', Bytes::from_static(b"service/web/a"), index, Bytes::new()))),
+            "a partition that it does not list",
+        ),
+        (
+            "a partition left out of the header",
+            alter(new, |file| drop(file.header.partitions.pop_last())),
+            "its partitions do not have its state hash",
         ),
         ("a record of another kind", alter(new, |file| file.records[at].0 = b'm'), "a record of kind"),
     ]
@@ -221,7 +238,7 @@ fn forged_histories(new: &SnapshotFile, scene: &Scene) -> Vec<Case> {
         (
             "another history under the genuine header",
             alter(&forged, |file| file.header = new.header.clone()),
-            "its records hash to",
+            "do not hash to",
         ),
         ("another history signed by the relay", signed(relay, &claims), "the checkpoint's signature"),
         ("another history signed by a voter that was", signed(over, &claims), "the checkpoint's signature"),
@@ -231,18 +248,17 @@ fn forged_histories(new: &SnapshotFile, scene: &Scene) -> Vec<Case> {
 
 /// Files that do not follow their format.
 fn malformed(genuine: &Bytes) -> Vec<Case> {
-    let body = &genuine[..genuine.len() - 32];
     let mut long = genuine[..9].to_vec();
     long.extend_from_slice(&u32::MAX.to_le_bytes());
-    let mut format = body.to_vec();
-    format[8] = 3;
+    let mut format = genuine.to_vec();
+    format[8] += 1;
     vec![
-        ("its end cut", genuine.slice(..genuine.len() - 40), "snapshot"),
-        ("its end cut, checksummed", checksummed(body[..body.len() - 9].to_vec()), "snapshot"),
-        ("its hash flipped", flipped(genuine, genuine.len() - 1), "hash mismatch"),
-        ("a byte more", [&genuine[..], &[0]].concat().into(), "hash mismatch"),
-        ("a header without end", checksummed(long), "a header of"),
-        ("another format", checksummed(format), "is of a newer version"),
+        ("its last record cut", genuine.slice(..genuine.len() - 9), "cut short"),
+        ("its end mark cut", genuine.slice(..genuine.len() - 1), "cut short"),
+        ("its header flipped", flipped(genuine, 20), "checksum mismatch"),
+        ("a byte more", [&genuine[..], &[0]].concat().into(), "bytes after its end"),
+        ("a header without end", long.into(), "a header of"),
+        ("another format", format.into(), "is of a newer version"),
         ("something else", Bytes::from_static(b"not a snapshot at all"), "not a snapshot"),
     ]
 }

@@ -14,8 +14,12 @@ pub enum Defect {
     VoteNotSynced,
     /// Entries are acknowledged before they are on disk.
     AcknowledgedBeforeSynced,
-    /// The engine refers to values before they are on disk.
+    /// The manifest refers to values before they are on disk.
     ValuesNotSynced,
+    /// The manifest lists a table before the name of its file is on disk.
+    TableNameNotSynced,
+    /// A merge drops a deletion although an older run still has the record.
+    DeletionDropped,
     /// A voter installs a snapshot older than its leader claims, and lacks the entries in between.
     OldSnapshot,
     /// The log is purged although a node is taking a snapshot.
@@ -53,6 +57,8 @@ impl Defect {
             Self::VoteNotSynced => "vote-not-synced",
             Self::AcknowledgedBeforeSynced => "acknowledged-before-synced",
             Self::ValuesNotSynced => "values-not-synced",
+            Self::TableNameNotSynced => "table-name-not-synced",
+            Self::DeletionDropped => "deletion-dropped",
             Self::OldSnapshot => "old-snapshot",
             Self::PurgedUnderSnapshot => "purged-under-snapshot",
             Self::ChainNotChecked => "chain-not-checked",
@@ -83,11 +89,15 @@ impl Defect {
         )
     }
 
-    /// Does the defect need the users of namespaces?
+    /// Does the defect need the users of namespaces? Without their records, nearly every merge includes the oldest run.
     pub fn is_of_namespaces(self) -> bool {
         matches!(
             self,
-            Self::StageIgnored | Self::SilenceIsHealth | Self::RenewedRecordExpires | Self::ResumeSkipsChanges
+            Self::DeletionDropped
+                | Self::StageIgnored
+                | Self::SilenceIsHealth
+                | Self::RenewedRecordExpires
+                | Self::ResumeSkipsChanges
         )
     }
 

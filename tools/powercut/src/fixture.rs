@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use cinnabar_kv::limits::SEGMENT_BYTES;
+use cinnabar_kv::limits::{INLINE_BYTES_MAX, SEGMENT_BYTES, TABLE_BYTES};
 use cinnabar_kv_api::Client;
 use cinnabar_kv_api::proto::GetRequest;
 use futures::StreamExt;
@@ -22,6 +22,8 @@ const ACKS_MORE: u64 = 150;
 /// Number of writers, and of keys for each.
 const WRITERS: usize = 8;
 const KEYS: usize = 120;
+/// Number of keys of the writer that fills tables: a merge of all runs takes three steps.
+const TABLE_KEYS: usize = 5 * TABLE_BYTES / 2 / INLINE_BYTES_MAX;
 /// Size of the disk, in MiB.
 const DISK_MIB: u64 = 4096;
 /// Maximum wait for the acknowledgements of one round.
@@ -104,7 +106,7 @@ impl Fixture {
             must(std::process::Command::new("sync").arg("-f").arg(disk.directory()))?;
         }
         let mut keys = vec![KEYS; WRITERS];
-        keys.push(FILL_KEYS);
+        keys.extend([TABLE_KEYS, FILL_KEYS]);
         let ledger = Ledger::new(&keys);
         let rng = Rng::new(rng.draw());
         let (options, allow_copy, shutdown_works) = ("defaults", preload.is_none(), true);

@@ -85,6 +85,9 @@ pub struct Ledger {
     pub shares: Vec<Share>,
 }
 
+/// Keys of one writer that are read one by one after a cut. Scans compare all.
+const READS_MAX: usize = 128;
+
 /// Prefix of every key; operators may write here.
 pub const PREFIX: &str = "operator/powercut/";
 
@@ -107,9 +110,10 @@ impl Ledger {
         self.shares.iter_mut().flatten()
     }
 
-    /// Keys written since the last settlement.
+    /// Keys written since the last settlement: at most [`READS_MAX`] of each writer.
     pub fn touched(&self) -> Vec<String> {
-        self.shares.iter().flatten().filter(|entry| entry.touched).map(|entry| entry.key.clone()).collect()
+        let touched = self.shares.iter().flat_map(|share| share.iter().filter(|entry| entry.touched).take(READS_MAX));
+        touched.map(|entry| entry.key.clone()).collect()
     }
 
     /// Compares linearizable reads of touched keys with acknowledged writes. Returns the reads that were too old, one

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use cinnabar_kv::limits::INLINE_BYTES_MAX;
 use cinnabar_kv_api::{Client, Condition, Key, Op, WriteOutcome};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -18,6 +19,9 @@ const HOT_KEYS: u64 = 16;
 const BATCH_KEYS_MAX: u64 = 4;
 /// Size of each value that fills the log, in bytes.
 const FILL_BYTES: usize = 60 * 1024;
+/// Number of keys in one write of the writer that fills tables, and its pause after each.
+const TABLE_BATCH_KEYS: usize = 512;
+const TABLE_PAUSE: Duration = Duration::from_millis(10);
 /// Higher than any log index in a run: a condition on an entry that does not exist.
 const NEVER: u64 = 1 << 40;
 
@@ -46,18 +50,19 @@ struct Writer {
 
 impl Load {
     /// Takes the ledger's shares and starts the writers. The last share's writer first writes `fill` bytes as fast as
-    /// it can, always to all its keys at once; with 0 it does nothing.
+    /// it can, always to all its keys at once; with 0 it does nothing. The writer before it fills tables.
     pub fn start(client: &Client, ledger: &mut Ledger, fill: u64, rng: &mut Rng) -> Self {
         let (stop, stopped) = watch::channel(false);
         let progress = Arc::new(LoadProgress::default());
         let mut shares = std::mem::take(&mut ledger.shares);
-        let last = shares.pop();
+        let (last, wide) = (shares.pop(), shares.pop());
         let mut writer = |share| {
             let (client, progress, rng) = (client.clone(), progress.clone(), Rng::new(rng.draw()));
             Writer { client, progress, share, rng, wrong: Vec::new() }
         };
         let mut writers: Vec<_> =
             shares.into_iter().map(|share| tokio::spawn(writer(share).run(stopped.clone()))).collect();
+        writers.extend(wide.map(|share| tokio::spawn(writer(share).fill_tables(stopped.clone()))));
         writers.extend(last.map(|share| tokio::spawn(writer(share).fill(fill, stopped))));
         Self { progress, stop, writers }
     }
@@ -121,6 +126,20 @@ impl Writer {
             }
         }
         self.progress.filled.store(true, Ordering::Relaxed);
+        (self.share, self.wrong)
+    }
+
+    /// Overwrites and deletes many short values, so that cuts meet flushes and merges of several steps.
+    async fn fill_tables(mut self, mut stopped: watch::Receiver<bool>) -> (Share, Vec<String>) {
+        let stride = self.share.len() / TABLE_BATCH_KEYS;
+        while !*stopped.borrow() && self.share.iter().all(|entry| entry.attempt.is_none()) {
+            let places: Vec<usize> =
+                (self.rng.below(stride as u64) as usize..self.share.len()).step_by(stride).collect();
+            let values =
+                places.iter().map(|_| (self.rng.below(12) > 0).then(|| self.value_of(INLINE_BYTES_MAX))).collect();
+            self.write(&places, values, &mut stopped).await;
+            tokio::time::sleep(TABLE_PAUSE).await;
+        }
         (self.share, self.wrong)
     }
 

@@ -12,6 +12,7 @@ fn voter(host: HostId, term: u64, leads: bool) -> NodeView {
     let id = host as u64 + 1;
     let point = Point {
         applied: LogPoint::default(),
+        partitions: Default::default(),
         state_hash: StateHash::default(),
         records: 0,
         record_bytes: 0,
