@@ -47,6 +47,8 @@ pub use apply::{Rejection, StateWriter};
 pub use damage::Damage;
 use flusher::Flusher;
 pub use import::{ImportError, Importer};
+#[cfg(test)]
+pub(crate) use meta::MANIFEST_BYTES_MAX;
 pub use meta::Point;
 use namespace::Namespaces;
 pub use record::{Entry, Place, Record, Value, ValueHash};
@@ -171,7 +173,16 @@ impl State {
     /// I/O errors; [`StoreError::Damaged`] if sessions or namespaces cannot be read.
     pub fn start(mut stored: RecordWriter, cache_bytes: u64) -> Result<(Arc<Self>, StateWriter), StoreError> {
         let load = |stored: &RecordWriter| apply::Tip::load(&stored.tables(), stored.meta().clone());
-        let mut tip = load(&stored).or_else(|_| stored.repair_tables().and_then(|()| load(&stored)))?;
+        let mut loaded = load(&stored);
+        // An attempt finds one damaged table.
+        for _ in 0..stored.layers.iter().flat_map(runs::Layer::tables).count() {
+            if stored.damage.tables().is_empty() || stored.damage.is_beyond_repair() {
+                break;
+            }
+            stored.repair_tables()?;
+            loaded = load(&stored);
+        }
+        let mut tip = loaded?;
         let snapshot = Snapshot {
             point: tip.meta.point().into(),
             meta: tip.meta.clone().into(),

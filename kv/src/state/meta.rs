@@ -20,13 +20,13 @@ use crate::files::{with_checksum, without_checksum};
 use crate::log::LogPoint;
 use crate::store::{Batch, Engine, StoreError, each_with_prefix};
 
-const MANIFEST_KEY: &[u8] = b"m";
+pub(super) const MANIFEST_KEY: &[u8] = b"m";
 const SUM_PREFIX: &[u8] = b"h";
 /// Format of the manifest and of everything else in the engine and its directory. It is read first, so that an older
 /// version does not read the rest.
 const FORMAT: u8 = 3;
 /// Bytes of a manifest. With 15 sums it is one page of sled, which must fit into sled's log (`store/sled.rs`).
-const MANIFEST_BYTES_MAX: usize = 216 * 1024;
+pub const MANIFEST_BYTES_MAX: usize = 216 * 1024;
 /// Largest membership, in bytes: five voters and as many learners need a tenth.
 pub const MEMBERSHIP_BYTES_MAX: usize = 16 * 1024;
 

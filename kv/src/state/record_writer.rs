@@ -4,8 +4,8 @@
 //! Cleaning: if the value files waste too much, the one with the smallest live share is read in steps. Each value that
 //! its record still refers to is appended again, and a new run has the new locations. If damage keeps that from
 //! reaching all live values, they are found through the tables instead.
-//! Invariant: nothing counts before [`RecordWriter::commit`], which syncs new files, then the manifest, and then removes
-//! the files that it no longer lists.
+//! Invariant: nothing counts before [`RecordWriter::commit`], which syncs new files, then the manifest, and then
+//! removes the files that it no longer lists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -56,8 +56,8 @@ impl State {
         Ok(())
     }
 
-    /// Checks the stored records from the key `from` on, until it has read `bytes_max`, and the files of the tables that
-    /// end among them. Returns the number of checked records, and the key to continue from unless the end was reached.
+    /// Checks the stored records from the key `from` on, until it has read `bytes_max`, and the files of the tables
+    /// that end among them. Returns the number of checked records, and the key to continue from unless it is done.
     ///
     /// # Errors
     /// [`StoreError::Damaged`] for a table, which was reported.

@@ -2,7 +2,7 @@
 //!
 //! File: `blocks | buckets | index | crc32c u32 | length of both u32 | zeros | parity`. The bytes before the parity are
 //! stripes of one length, and the parity is their XOR. It restores any one damaged stretch of up to half a stripe,
-//! without another node: 32 KiB in a full table, and 4 KiB in any table that has so many.
+//! without another node: 32 KiB in a full table. A sector of 4 KiB is restored in every table.
 //! Invariant: a file is never changed, because readers have mapped it; a repair replaces it.
 
 use std::io;
@@ -37,7 +37,9 @@ pub fn path(dir: &Path, number: u32) -> PathBuf {
 
 /// Bytes of a stripe, and of the whole file, for a table of this many bytes.
 fn lengths(bytes: usize) -> (usize, usize) {
-    let stripe = bytes.div_ceil(STRIPES).max(bytes.clamp(1, 2 * SECTOR_BYTES)).next_multiple_of(2);
+    // No sector has both a byte and its parity.
+    let least = if bytes <= SECTOR_BYTES { SECTOR_BYTES } else { 2 * SECTOR_BYTES };
+    let stripe = bytes.div_ceil(STRIPES).max(least).next_multiple_of(2);
     (stripe, bytes.next_multiple_of(stripe) + stripe)
 }
 

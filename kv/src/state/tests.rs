@@ -2,15 +2,19 @@
 //! with a model made of maps. This file has the helpers; each file below attacks one guarantee.
 
 mod damage;
+mod merges;
 mod model;
 mod newer;
 mod readers;
 mod scans;
+mod scene;
+mod selection;
 mod sessions;
+mod tables;
 mod values;
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -18,12 +22,12 @@ use bytes::Bytes;
 use cinnabar_kv_api::{ClientId, Command, Condition, Entry, Key, Op, StateHash, StoreId, Write};
 use cinnabar_runtime::id::ClusterId;
 
-use super::hash::{Space, Sum, digest};
-use super::meta::META_KEY;
+use super::hash::SESSION_PREFIX;
+use super::meta::{Manifest, Meta};
 use super::scan::ScanId;
 use super::*;
 use crate::formats::Formats;
-use crate::log::LogEntry;
+use crate::log::{LogEntry, LogPoint};
 use crate::store::{Batch, MemoryEngine, SledEngine};
 
 /// Builds entries, each chained to the previous one.
@@ -93,10 +97,27 @@ fn memory() -> Arc<dyn Engine> {
 }
 
 fn sled(dir: &Path) -> Arc<dyn Engine> {
-    Arc::new(SledEngine::open(dir, 8 << 20).unwrap())
+    Arc::new(SledEngine::open(dir).unwrap())
 }
 
-/// A state in memory after the genesis, at index 1.
+/// An engine that keeps the manifest in memory, and the files in a directory. It can be opened again.
+fn in_dir(dir: &Path) -> Arc<dyn Engine> {
+    Arc::new(Failing { inner: memory(), commits: AtomicUsize::new(usize::MAX), dir: Some(dir.to_owned()) })
+}
+
+/// Sizes of the files with this extension.
+fn files(dir: &Path, extension: &str) -> BTreeMap<PathBuf, u64> {
+    let paths = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
+    let paths = paths.filter(|path| path.extension().is_some_and(|end| end == extension));
+    paths.filter_map(|path| Some((path.clone(), std::fs::metadata(path).ok()?.len()))).collect()
+}
+
+/// A number that looks random but is the same in every run.
+fn draw(n: u32) -> u32 {
+    u32::from_le_bytes(*blake3::hash(&n.to_le_bytes()).as_bytes().first_chunk().unwrap())
+}
+
+/// A state after the genesis, at index 1.
 fn named(engine: &Arc<dyn Engine>) -> (Arc<State>, StateWriter, Tape) {
     let (state, mut writer) = open(engine);
     let mut tape = Tape::default();
@@ -129,27 +150,39 @@ fn contents(state: &State) -> BTreeMap<Bytes, Record> {
     found
 }
 
+/// The stored sessions, in the order of their clients.
+fn stored_sessions(state: &State) -> Vec<(ClientId, Record)> {
+    let keys = state.snapshot().keys_from(SESSION_PREFIX, b"", usize::MAX).unwrap();
+    let client = |key: &[u8]| ClientId(key[SESSION_PREFIX.len()..].try_into().unwrap());
+    keys.iter().map(|key| (client(key), state.get(key).unwrap().record.unwrap())).collect()
+}
+
 /// The state hash, computed only from the live records and sessions.
 fn recomputed(records: &BTreeMap<Bytes, Record>, sessions: &[(ClientId, Record)]) -> StateHash {
-    let mut sum = Sum::default();
+    let mut meta = Meta::default();
     for (key, record) in records {
-        sum.add(&digest(Space::Record, key, record.mod_index, &record.value));
+        meta.add(key, record::Entry::of(record, &mut [0; 32]));
     }
     for (client, record) in sessions {
-        sum.add(&digest(Space::Session, &client.0, record.mod_index, &record.value));
+        meta.add(&[SESSION_PREFIX, &client.0].concat(), record::Entry::of(record, &mut [0; 32]));
     }
-    sum.hash((records.len() + sessions.len()) as u64)
+    meta.point().state_hash
 }
 
 /// An engine whose commits fail after a number of them, as with a full disk.
 struct Failing {
     inner: Arc<dyn Engine>,
     commits: AtomicUsize,
+    dir: Option<PathBuf>,
 }
 
 impl Failing {
     fn after(commits: usize, inner: &Arc<dyn Engine>) -> Arc<dyn Engine> {
-        Arc::new(Self { inner: inner.clone(), commits: AtomicUsize::new(commits) })
+        Arc::new(Self {
+            inner: inner.clone(),
+            commits: AtomicUsize::new(commits),
+            dir: inner.dir().map(Path::to_owned),
+        })
     }
 }
 
@@ -177,6 +210,6 @@ impl Engine for Failing {
     }
 
     fn dir(&self) -> Option<&Path> {
-        self.inner.dir()
+        self.dir.as_deref()
     }
 }

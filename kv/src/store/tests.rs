@@ -6,10 +6,9 @@ use std::path::Path;
 use proptest::prelude::*;
 
 use super::*;
-use crate::limits::INLINE_BYTES_MAX;
 
 fn sled(dir: &Path) -> SledEngine {
-    SledEngine::open(dir, 8 << 20).unwrap()
+    SledEngine::open(dir).unwrap()
 }
 
 fn all(engine: &dyn Engine) -> Vec<(Bytes, Bytes)> {
@@ -110,7 +109,7 @@ fn an_engine_in_a_nested_directory_is_there_after_a_reopen() {
 fn a_directory_that_is_open_is_not_opened_again() {
     let dir = tempfile::tempdir().unwrap();
     let engine = sled(dir.path());
-    assert!(matches!(SledEngine::open(dir.path(), 1 << 20), Err(StoreError::Engine(_))));
+    assert!(matches!(SledEngine::open(dir.path()), Err(StoreError::Engine(_))));
     drop(engine);
     sled(dir.path());
 }
@@ -120,51 +119,21 @@ fn scrambled(n: u64) -> [u8; 32] {
     *blake3::hash(&n.to_le_bytes()).as_bytes()
 }
 
-fn long_key(n: u64, length: usize) -> Vec<u8> {
-    scrambled(n).into_iter().cycle().take(length).collect()
-}
-
 fn blobs(dir: &Path) -> usize {
     std::fs::read_dir(dir.join("blobs")).map_or(0, Iterator::count)
 }
 
 #[test]
-fn values_as_the_state_stores_them_make_no_page_outside_the_log() {
-    use crate::state::State;
-    use cinnabar_kv_api::{ClientId, Command, Key, Op, StoreId, Write};
-
+fn the_largest_manifest_and_its_sums_make_no_page_outside_the_log() {
     let dir = tempfile::tempdir().unwrap();
-    let engine = std::sync::Arc::new(sled(dir.path()));
-    let (state, mut writer) = State::open(engine.clone(), 0).unwrap();
-    let mut last = crate::log::LogPoint::default();
-    let mut apply = |command: Command| {
-        let payload = command.to_payload();
-        last = crate::log::LogPoint { index: last.index + 1, term: 1, head: last.head };
-        writer.apply_range(&[crate::log::LogEntry { point: last, payload }]).unwrap();
-    };
-    apply(Command::Genesis { cluster: "acme".parse().unwrap(), store_id: StoreId([1; 16]) });
-    // Lengths just below and above the limit for values stored next to their key, and long ones.
-    let lengths = [20 * 1024, INLINE_BYTES_MAX, 60 * 1024, INLINE_BYTES_MAX + 1, 4096, 100, 64 * 1024 - 513];
-    for n in 0..2_400u64 {
-        let length = lengths[usize::try_from(n % 7).unwrap()];
-        // Every third write returns to an older key with another length; some delete one.
-        let which = if n % 3 == 2 { n / 2 } else { n };
-        let key = Key::new(long_key(which, if n % 2 == 0 { 512 } else { 40 })).unwrap();
-        let op = if n % 17 == 16 { Op::Delete { key } } else { Op::Put { key, value: vec![n as u8; length].into() } };
-        let write = Write {
-            client: ClientId([u8::try_from(n % 200).unwrap(); 16]),
-            sequence: n + 1,
-            answered_below: 0,
-            conditions: Vec::new(),
-            ops: vec![op],
-        };
-        apply(Command::Write(write));
-        if n % 400 == 399 {
-            state.make_durable().unwrap();
-        }
+    let engine = sled(dir.path());
+    for round in 0..40u8 {
+        let sums = (0..=round).map(|n| ([&b"h"[..], &[n; 63]].concat(), Some(vec![round; 2056])));
+        let manifest = (b"m".to_vec(), Some(vec![round; crate::state::MANIFEST_BYTES_MAX + 4]));
+        engine.commit(sums.chain([manifest]).collect()).unwrap();
+        engine.make_durable().unwrap();
+        assert_eq!(blobs(dir.path()), 0, "round {round}");
     }
-    state.make_durable().unwrap();
-    assert_eq!(blobs(dir.path()), 0);
 }
 
 /// Number of parts of the file that are damaged, one at a time: sled panics on about half of them.
@@ -188,12 +157,12 @@ fn whatever_sled_makes_of_a_damaged_file_nothing_panics() {
         damaged[from..to].iter_mut().for_each(|byte| *byte ^= 0x5a);
         std::fs::write(&file, damaged).unwrap();
         // It may also open the rest, as after a torn end; the state and the log then detect the missing part.
-        let opened = SledEngine::open(dir.path(), 8 << 20);
+        let opened = SledEngine::open(dir.path());
         assert!(opened.as_ref().err().is_none_or(StoreError::is_damage), "part {part}: {opened:?}");
     }
     std::fs::write(&file, &whole).unwrap();
     let mut damaged = std::fs::read(&conf).unwrap();
     damaged[0] ^= 1;
     std::fs::write(&conf, damaged).unwrap();
-    assert!(SledEngine::open(dir.path(), 8 << 20).is_err_and(|error| error.is_damage()));
+    assert!(SledEngine::open(dir.path()).is_err_and(|error| error.is_damage()));
 }

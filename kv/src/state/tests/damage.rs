@@ -1,112 +1,142 @@
-//! Damaged bytes are never served, and never become a hash or an answer.
+//! Damaged bytes are never served, and never become a hash or an answer. They are repaired where that is possible.
+
+use std::fs;
 
 use super::*;
 
-/// All keys and values in the engine.
-fn stored(engine: &Arc<dyn Engine>) -> Vec<(Bytes, Bytes)> {
-    engine.range(b"", b"", usize::MAX).unwrap()
+/// A closed state with one table, and one long value in a file.
+struct Filled {
+    dir: tempfile::TempDir,
+    engine: Arc<dyn Engine>,
+    records: BTreeMap<Bytes, Record>,
+    tape: Tape,
 }
 
-fn store(engine: &Arc<dyn Engine>, key: &Bytes, value: Option<&[u8]>) {
-    engine.commit(vec![(key.to_vec(), value.map(<[u8]>::to_vec))]).unwrap();
-}
+impl Filled {
+    fn new() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = in_dir(dir.path());
+        let (state, mut writer, mut tape) = named(&engine);
+        let ops = (0..300).map(|n| put(format!("k/{n:03}"), vec![5; 100])).chain([put("long", vec![6; 20_000])]);
+        writer.apply_range(&[tape.entry(write(1, ops.collect()))]).unwrap();
+        state.make_durable().unwrap();
+        Self { dir, engine, records: contents(&state), tape }
+    }
 
-/// An engine in memory with short and long values, a session and a membership; and its records.
-fn filled() -> (Arc<dyn Engine>, BTreeMap<Bytes, Record>, Point, Tape) {
-    let engine = memory();
-    let (state, mut writer, mut tape) = named(&engine);
-    let ops = vec![put("empty", ""), put("short", "value"), put("inline", vec![5; 300]), put("long", vec![6; 20_000])];
-    let membership = [&[Entry::MEMBERSHIP][..], b"one voter"].concat();
-    let entries = tape.entries(&[write(1, ops), membership.into()]);
-    writer.apply_range(&entries).unwrap();
-    state.make_durable().unwrap();
-    let (records, point) = (contents(&state), (*state.point()).clone());
-    drop((state, writer));
-    (engine, records, point, tape)
-}
+    fn table(&self) -> PathBuf {
+        sstable_file::path(self.dir.path(), 1)
+    }
 
-fn is_damaged<T>(result: Result<T, StoreError>) -> bool {
-    matches!(result, Err(StoreError::Damaged { .. }))
-}
+    fn flip(&self, places: &[usize]) {
+        let mut bytes = fs::read(self.table()).unwrap();
+        places.iter().for_each(|at| bytes[*at] ^= 1);
+        fs::write(self.table(), bytes).unwrap();
+    }
 
-/// Reads and overwrites every record; returns true if every answer was right, false if damage was reported.
-fn answers_right(engine: &Arc<dyn Engine>, records: &BTreeMap<Bytes, Record>, point: &Point, tape: &Tape) -> bool {
-    let (state, _writer) = match State::open(engine.clone(), SMALL_CACHE) {
-        Ok(opened) => opened,
-        Err(StoreError::Damaged { .. }) => return false,
-        Err(error) => panic!("{error}"),
-    };
-    assert_eq!(*state.point(), *point);
-    let mut right = true;
-    for (key, record) in records {
-        match state.get(key) {
-            Ok(read) => assert_eq!(read.record.as_ref(), Some(record)),
-            Err(error) => {
-                assert!(is_damaged::<()>(Err(error)));
-                right = false;
+    /// The keys whose reads report damage; all others must be right.
+    fn unreadable(&self, state: &State) -> Vec<Bytes> {
+        let mut keys = Vec::new();
+        for (key, record) in &self.records {
+            match state.get(key) {
+                Ok(read) => assert_eq!(read.record.as_ref(), Some(record)),
+                Err(StoreError::Damaged { .. }) => keys.push(key.clone()),
+                Err(error) => panic!("{error}"),
             }
         }
+        keys
     }
-    let id = state.open_scan(0).unwrap();
-    let mut scanned = BTreeMap::new();
-    match state.scan_page(id, 0, b"", &Bytes::new(), 100, usize::MAX) {
-        Ok(page) => scanned.extend(page.records),
-        Err(scan::ScanError::Store(error)) => assert!(is_damaged::<()>(Err(error)) && !right, "the read saw no damage"),
-        Err(error) => panic!("{error}"),
+
+    fn is_refused(&self) -> bool {
+        State::open(self.engine.clone(), SMALL_CACHE).is_err_and(|error| error.is_damage())
     }
-    assert!(!right || scanned == *records);
-    // A condition and the state hash depend on the overwritten record: both are right, also after a flipped bit, or
-    // the writer stops.
-    let conditions = records.iter().map(|(name, r)| Condition { key: key(name), mod_index: r.mod_index }).collect();
-    let ops = records.keys().map(|name| put(name, "new")).collect();
-    let entry = tape.clone().entry(command(&Command::Write(Write { conditions, ..write_of(2, ops) })));
-    let (state, mut writer) = open(engine);
-    match writer.apply_range(&[entry]) {
-        Ok(range) => {
-            assert!(matches!(range.outcomes[0], Outcome::Written { .. }));
-            let (_, _, sessions) = writer.open_dump().unwrap();
-            assert_eq!(state.point().state_hash, recomputed(&contents(&state), &sessions));
-        }
-        Err(error) => assert!(is_damaged::<()>(Err(error)) && !right),
-    }
-    right
 }
 
 #[test]
-fn a_flipped_byte_is_never_served() {
-    let (engine, records, point, tape) = filled();
-    let whole = stored(&engine);
-    assert!(answers_right(&engine, &records, &point, &tape));
-    let restore = || {
-        stored(&engine).iter().for_each(|(key, _)| store(&engine, key, None));
-        whole.iter().for_each(|(key, value)| store(&engine, key, Some(value)));
-    };
-    for (key, value) in &whole {
-        // Every byte of short values, some bytes of long ones.
-        for at in (0..value.len()).filter(|at| value.len() < 400 || at % 97 == 0 || at + 20 > value.len()) {
-            restore();
+fn a_changed_or_lost_part_of_the_manifest_is_found_and_no_file_is_removed() {
+    let filled = Filled::new();
+    for (key, value) in filled.engine.range(b"", b"", usize::MAX).unwrap() {
+        let store = |value: Option<&[u8]>| filled.engine.commit(vec![(key.to_vec(), value.map(Vec::from))]).unwrap();
+        for at in (0..value.len()).filter(|at| value.len() < 2_000 || at % 97 == 0) {
             let mut flipped = value.to_vec();
             flipped[at] ^= 0x01;
-            store(&engine, key, Some(&flipped));
-            assert!(!answers_right(&engine, &records, &point, &tape), "byte {at} of {key:?}");
+            store(Some(&flipped));
+            assert!(filled.is_refused(), "byte {at} of {key:?}");
         }
+        for left in [None, Some(0), Some(value.len() - 1)] {
+            store(left.map(|left| &value[..left]));
+            assert!(filled.is_refused(), "{left:?} bytes of {key:?}");
+        }
+        store(Some(&value));
+    }
+    assert_eq!(contents(&open(&filled.engine).0), filled.records);
+    fs::remove_file(filled.table()).unwrap();
+    assert!(filled.is_refused() && files(filled.dir.path(), "values").len() == 1);
+}
+
+#[test]
+fn any_lost_sector_of_a_table_is_repaired_at_the_start_or_after_a_scrub() {
+    let filled = Filled::new();
+    let whole = fs::read(filled.table()).unwrap();
+    for at in (0..whole.len()).step_by(4096) {
+        let mut bytes = whole.clone();
+        bytes[at..at + 4096].fill(0);
+        fs::write(filled.table(), bytes).unwrap();
+        let (state, _writer) = open(&filled.engine);
+        filled.unreadable(&state);
+        let _ = state.scrub(b"", u64::MAX);
+        state.repair_locally().unwrap();
+        assert!(filled.unreadable(&state).is_empty() && state.damage().count() == 0, "byte {at}");
+        assert!(fs::read(filled.table()).unwrap() == whole, "byte {at}");
     }
 }
 
 #[test]
-fn a_value_that_lost_a_part_is_never_served() {
-    let (engine, records, point, tape) = filled();
-    let whole = stored(&engine);
-    for (key, value) in &whole {
-        for left in [None, Some(0), Some(value.len() - 1)] {
-            // A missing head is detected only by the sum over all records; every other loss is detected at once.
-            if left.is_none() && key[0] == b'k' {
-                continue;
-            }
-            stored(&engine).iter().for_each(|(key, _)| store(&engine, key, None));
-            whole.iter().for_each(|(key, value)| store(&engine, key, Some(value)));
-            store(&engine, key, left.map(|left| &value[..left]));
-            assert!(!answers_right(&engine, &records, &point, &tape), "{left:?} bytes of {key:?}");
-        }
+fn a_write_over_a_damaged_record_waits_for_the_repair() {
+    let mut filled = Filled::new();
+    filled.flip(&[20]);
+    let (state, mut writer) = open(&filled.engine);
+    let (point, entries) = (state.point(), [filled.tape.entry(write(2, vec![put("k/000", "new")]))]);
+    assert!(writer.apply_range(&entries).is_err_and(|error| error.is_damage()));
+    assert_eq!(state.point(), point);
+    state.repair_locally().unwrap();
+    writer.rewind().unwrap();
+    assert_eq!(writer.apply_range(&entries).unwrap().outcomes, [Outcome::Written { index: 3 }]);
+    assert_eq!(state.point().state_hash, recomputed(&contents(&state), &stored_sessions(&state)));
+}
+
+#[test]
+fn two_distant_damages_are_beyond_repair_while_other_keys_are_read_and_written() {
+    let mut filled = Filled::new();
+    filled.flip(&[20, 20_100]);
+    let (state, mut writer) = open(&filled.engine);
+    let lost = filled.unreadable(&state);
+    assert!((2..20).contains(&lost.len()), "{lost:?}");
+    state.repair_locally().unwrap();
+    assert!(state.damage().is_beyond_repair());
+    for sequence in 2..10 {
+        writer.apply_range(&[filled.tape.entry(write(sequence, vec![put("new", sequence.to_string())]))]).unwrap();
+        assert_eq!(state.make_durable().unwrap(), filled.tape.last.index);
+    }
+    assert_eq!(state.get(b"new").unwrap().record.unwrap().value, "9");
+    assert_eq!(filled.unreadable(&state), lost);
+}
+
+#[test]
+fn a_lost_or_short_value_file_is_reported_and_repaired_only_by_the_right_bytes() {
+    for left in [None, Some("short")] {
+        let filled = Filled::new();
+        let path = filled.dir.path().join("0000000001.values");
+        left.map_or_else(|| fs::remove_file(&path), |left| fs::write(&path, left)).unwrap();
+        let (state, writer) = open(&filled.engine);
+        let (point, long) = (state.point(), Bytes::from_static(b"long"));
+        state.scrub(b"", u64::MAX).unwrap();
+        assert_eq!(state.damage().keys(), ["long"]);
+        state.repair([(long.clone(), Record { mod_index: 2, value: vec![7; 20_000].into() })].into()).unwrap();
+        assert_eq!(filled.unreadable(&state), ["long"]);
+        state.repair([(long.clone(), filled.records[&long].clone())].into()).unwrap();
+        assert_eq!((state.damage().count(), state.damage().take_repaired()), (0, 1));
+        drop((state, writer));
+        let (state, _writer) = open(&filled.engine);
+        assert!(filled.unreadable(&state).is_empty() && state.point() == point);
     }
 }

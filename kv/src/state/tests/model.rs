@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::super::sessions::Session;
 use super::*;
-use crate::limits::{BATCH_RECORDS, INLINE_BYTES_MAX};
+use crate::limits::INLINE_BYTES_MAX;
 use crate::state::meta::MEMBERSHIP_BYTES_MAX;
 
 #[derive(Debug, Clone, Default)]
@@ -92,7 +92,7 @@ impl Model {
         recomputed(&self.records, &sessions)
     }
 
-    fn check(&self, state: &State, writer: &StateWriter) {
+    fn check(&self, state: &State) {
         let point = state.point();
         let found = contents(state);
         assert_eq!(found, self.records);
@@ -103,10 +103,7 @@ impl Model {
             assert_eq!(state.get(absent).unwrap().record.as_ref(), self.records.get(absent));
         }
         assert_eq!(point.state_hash, self.hash());
-        let (id, dump_point, sessions) = writer.open_dump().unwrap();
-        state.close_scan(id);
-        assert_eq!(dump_point, point);
-        assert_eq!(point.state_hash, recomputed(&found, &sessions));
+        assert_eq!(point.state_hash, recomputed(&found, &stored_sessions(state)));
         assert_eq!(point.records, self.records.len() as u64);
         let bytes: usize = self.records.iter().map(|(key, record)| key.len() + record.value.len()).sum();
         assert_eq!(point.record_bytes, bytes as u64);
@@ -226,7 +223,7 @@ proptest! {
             let (outcomes, ends) = apply(&mut writer, &entries, lengths).unwrap();
             prop_assert_eq!(&outcomes, &expected);
             prop_assert_eq!(*ends.last().unwrap(), entries.len() as u64);
-            models.last().unwrap().check(&state, &writer);
+            models.last().unwrap().check(&state);
         }
     }
 
@@ -235,23 +232,16 @@ proptest! {
         let entries = Tape::default().entries(&payloads);
         let (models, _) = run_model(&entries);
         let dir = tempfile::tempdir().unwrap();
-        for on_disk in [false, true] {
-            let mut engine = if on_disk { sled(dir.path()) } else { memory() };
-            let (state, mut writer) = open(&engine);
-            apply(&mut writer, &entries, &lengths).unwrap();
-            prop_assert_eq!(state.make_durable().unwrap(), entries.len() as u64);
-            prop_assert_eq!(state.durable_index(), entries.len() as u64);
-            prop_assert_eq!(state.pending_bytes(), 0);
-            let point = state.point();
-            drop((state, writer));
-            if on_disk {
-                drop(engine);
-                engine = sled(dir.path());
-            }
-            let (state, writer) = open(&engine);
-            prop_assert_eq!(state.point(), point);
-            models.last().unwrap().check(&state, &writer);
-        }
+        let (state, mut writer) = open(&sled(dir.path()));
+        apply(&mut writer, &entries, &lengths).unwrap();
+        prop_assert_eq!(state.make_durable().unwrap(), entries.len() as u64);
+        prop_assert_eq!(state.durable_index(), entries.len() as u64);
+        prop_assert_eq!(state.pending_bytes(), 0);
+        let point = state.point();
+        drop((state, writer));
+        let (state, _writer) = open(&sled(dir.path()));
+        prop_assert_eq!(state.point(), point);
+        models.last().unwrap().check(&state);
     }
 
     #[test]
@@ -261,34 +251,30 @@ proptest! {
         let entries = Tape::default().entries(&payloads);
         let (models, expected) = run_model(&entries);
         let dir = tempfile::tempdir().unwrap();
-        for on_disk in [false, true] {
-            let mut engine = if on_disk { sled(dir.path()) } else { memory() };
-            let (state, mut writer) = open(&Failing::after(commits, &engine));
-            let mut ends = vec![0];
-            let mut rest = &entries[..];
-            for length in one.iter().cycle() {
-                let (range, after) = rest.split_at((*length).min(rest.len()));
-                // An error means that the disk is full; everything applied until then is readable or lost.
-                let Some(last) = range.last() else { break };
-                ends.push(last.point.index);
-                if writer.apply_range(range).is_err() {
-                    break;
-                }
-                rest = after;
+        let engine = in_dir(dir.path());
+        let (state, mut writer) = open(&Failing::after(commits, &engine));
+        let mut ends = vec![0];
+        let mut rest = &entries[..];
+        for length in one.iter().cycle() {
+            let (range, after) = rest.split_at((*length).min(rest.len()));
+            let Some(last) = range.last() else { break };
+            ends.push(last.point.index);
+            // An error means that the disk is full: the files are written, and their manifest is not.
+            if writer.apply_range(range).is_err() || state.make_durable().is_err() {
+                break;
             }
-            drop((state, writer));
-            if on_disk {
-                drop(engine);
-                engine = sled(dir.path());
-            }
-            let (state, mut writer) = open(&engine);
-            let applied = usize::try_from(state.applied_index()).unwrap();
-            prop_assert!(ends.contains(&(applied as u64)), "{} is not the end of a range", applied);
-            models[applied].check(&state, &writer);
-            let (outcomes, _) = apply(&mut writer, &entries[applied..], &other).unwrap();
-            prop_assert_eq!(&outcomes[..], &expected[applied..]);
-            models.last().unwrap().check(&state, &writer);
+            rest = after;
         }
+        let durable = state.durable_index();
+        drop((state, writer));
+        let (state, mut writer) = open(&engine);
+        prop_assert!(state.applied_index() >= durable);
+        let applied = usize::try_from(state.applied_index()).unwrap();
+        prop_assert!(ends.contains(&(applied as u64)), "{} is not the end of a range", applied);
+        models[applied].check(&state);
+        let (outcomes, _) = apply(&mut writer, &entries[applied..], &other).unwrap();
+        prop_assert_eq!(&outcomes[..], &expected[applied..]);
+        models.last().unwrap().check(&state);
     }
 }
 
@@ -331,7 +317,8 @@ fn changes_name_each_key_of_an_entry_once_in_the_order_of_its_last_operation() {
 
 #[test]
 fn bounds_hold_at_the_limit_and_are_refused_beyond() {
-    let engine = memory();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = in_dir(dir.path());
     let (state, mut writer, mut tape) = named(&engine);
     let mut sequence = 0;
     let mut outcome = |ops: Vec<Op>, conditions: usize| {
@@ -380,7 +367,8 @@ fn a_range_that_was_staged_and_not_committed_ends_the_writer() {
 
 #[test]
 fn once_the_engine_has_failed_nothing_is_applied_or_called_durable() {
-    let engine = memory();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = in_dir(dir.path());
     let (state, mut writer) = open(&Failing::after(1, &engine));
     let mut tape = Tape::default();
     writer.apply_range(&[tape.entry(genesis())]).unwrap();
@@ -410,20 +398,20 @@ fn a_dropped_state_no_longer_uses_its_engine() {
 }
 
 #[test]
-fn ranges_that_share_a_batch_leave_the_last_of_them() {
+fn ranges_that_are_flushed_together_release_each_replaced_value_once() {
     let dir = tempfile::tempdir().unwrap();
     let engine = sled(dir.path());
     let (state, mut writer, mut tape) = named(&engine);
-    // Each range is just under half a batch, so two of them can share one; the lengths of values go up and down.
+    // The lengths of one value go up and down.
     for (sequence, length) in (1..).zip([0, 60_000, 10, 20_000, 5_000, 4_096, 30_000, 1]) {
-        let ops = (0..BATCH_RECORDS / 2 - 10).map(|n| put(format!("{n:03}"), vec![1; if n == 0 { length } else { 3 }]));
+        let ops = (0..100).map(|n| put(format!("{n:03}"), vec![1; if n == 0 { length } else { 3 }]));
         writer.apply_range(&[tape.entry(write(sequence, ops.collect()))]).unwrap();
         if sequence % 3 == 0 {
             state.make_durable().unwrap();
         }
     }
     state.make_durable().unwrap();
-    let files = Meta::load(&*engine).unwrap().files;
+    let files = Manifest::load(&*engine).unwrap().unwrap().value_files;
     assert!(files.values().all(|usage| usage.live == 0), "{files:?}: replaced values are still live");
     assert_eq!(state.get(b"000").unwrap().record.unwrap().value.len(), 1);
 }

@@ -2,6 +2,7 @@
 
 use cinnabar_kv_api::COMMAND_FORMAT;
 
+use super::super::meta::MANIFEST_KEY;
 use super::*;
 use crate::files::{with_checksum, without_checksum};
 use crate::local::{Local, LocalOptions};
@@ -41,22 +42,22 @@ fn a_state_of_a_newer_format_is_not_damaged_and_stays_as_it_is() {
     let engine = || sled(&dir.path().join(format!("state-{:020}", 0)));
     let set_format = |format: u8| {
         let engine = engine();
-        let stored = engine.get(META_KEY).unwrap().unwrap();
+        let stored = engine.get(MANIFEST_KEY).unwrap().unwrap();
         let mut body = without_checksum(&stored).unwrap().to_vec();
         body[0] = format;
-        engine.commit(vec![(META_KEY.to_vec(), Some(with_checksum(&body)))]).unwrap();
+        engine.commit(vec![(MANIFEST_KEY.to_vec(), Some(with_checksum(&body)))]).unwrap();
         engine.make_durable().unwrap();
     };
-    set_format(1);
+    set_format(2);
     assert!(opened().is_err_and(|error| matches!(error, StoreError::Older { .. }) && !error.is_damage()));
-    set_format(3);
+    set_format(4);
     let before = engine().range(b"", b"", 100).unwrap();
     let other = dir.path().join("state-7");
     std::fs::create_dir(&other).unwrap();
     assert!(is_newer(opened()));
     assert!(other.exists(), "it is the newer version's");
     assert_eq!(engine().range(b"", b"", 100).unwrap(), before);
-    set_format(2);
+    set_format(3);
     // A newer layout of the directory has another kind of name in this file.
     let current = dir.path().join("CURRENT");
     let name = std::fs::read(&current).unwrap();
@@ -75,18 +76,17 @@ fn a_snapshot_of_a_newer_format_is_refused() {
     local.apply(&Tape::default().entries(&[genesis(), write(1, vec![put("a", "1")])])).unwrap();
     local.open_dump(|_| ()).0.write(&path, None).unwrap();
     let mut bytes = std::fs::read(&path).unwrap();
-    assert_eq!(std::mem::replace(&mut bytes[8], 3), 2);
+    assert_eq!(std::mem::replace(&mut bytes[8], 4), 3);
     std::fs::write(&path, bytes).unwrap();
     let refused = snapshot::read_header(&path).unwrap_err();
     assert!(matches!(refused, SnapshotError::Store(StoreError::Newer { .. })), "{refused}");
 }
 
 #[test]
-fn a_point_with_the_right_format_and_another_layout_is_damage() {
+fn a_manifest_with_the_right_format_and_another_layout_is_damage() {
     let engine = memory();
-    let encoded = Meta::default().encode();
+    let encoded = Manifest::default().batch(&hash::Sums::default()).unwrap().pop().unwrap().1.unwrap();
     let body = without_checksum(&encoded).unwrap();
-    // Without the table of value files.
-    engine.commit(vec![(META_KEY.to_vec(), Some(with_checksum(&body[..body.len() - 8])))]).unwrap();
-    assert!(Meta::load(&*engine).unwrap_err().is_damage());
+    engine.commit(vec![(MANIFEST_KEY.to_vec(), Some(with_checksum(&body[..body.len() - 1])))]).unwrap();
+    assert!(Manifest::load(&*engine).unwrap_err().is_damage());
 }

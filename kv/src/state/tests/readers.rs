@@ -2,9 +2,6 @@
 //! commit that has returned.
 
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::mpsc::{Receiver, Sender, channel};
-
-use parking_lot::Mutex as Lock;
 
 use super::*;
 
@@ -26,7 +23,7 @@ fn deletes(index: u64) -> bool {
 }
 
 fn value_of(index: u64) -> Vec<u8> {
-    let length = [3, 900, 4_090, 4_097, 9_000, 20_000][usize::try_from(index % 6).unwrap()];
+    let length = [3, 300, 512, 513, 4_000, 20_000][usize::try_from(index % 6).unwrap()];
     index.to_le_bytes().into_iter().cycle().take(length).collect()
 }
 
@@ -90,6 +87,9 @@ fn run_readers(engine: Arc<dyn Engine>, rounds: u64) {
             }
             progress.begun.store(tape.last.index, Ordering::SeqCst);
             writer.apply_range(&entries).unwrap();
+            if round % 50 == 0 {
+                state.make_durable().unwrap();
+            }
             for entry in &entries {
                 let index = entry.point.index;
                 progress.answered[usize::try_from(key_of(index)).unwrap()].store(index, Ordering::SeqCst);
@@ -99,8 +99,6 @@ fn run_readers(engine: Arc<dyn Engine>, rounds: u64) {
         let reads: u64 = readers.into_iter().map(|reader| reader.join().unwrap()).sum();
         assert!(reads > 0);
     });
-    let misses = state.cache_misses();
-    assert!(misses > 0, "the engine was never read");
 }
 
 #[test]
@@ -114,70 +112,19 @@ fn readers_of_sled_see_versions_in_order_and_never_an_old_one() {
     run_readers(sled(dir.path()), 1_500);
 }
 
-/// An engine whose next read of the gated key pauses after it has the value.
-struct Gated {
-    inner: Arc<dyn Engine>,
-    key: Vec<u8>,
-    gate: Lock<Option<(Sender<()>, Receiver<()>)>>,
-}
-
-impl Engine for Gated {
-    fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        let found = self.inner.get(key);
-        let gate = if key == self.key { self.gate.lock().take() } else { None };
-        if let Some((reached, go)) = gate {
-            reached.send(()).unwrap();
-            go.recv().unwrap();
-        }
-        found
-    }
-
-    fn range(&self, prefix: &[u8], from: &[u8], limit: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
-        self.inner.range(prefix, from, limit)
-    }
-
-    fn commit(&self, batch: Batch) -> Result<(), StoreError> {
-        self.inner.commit(batch)
-    }
-
-    fn make_durable(&self) -> Result<(), StoreError> {
-        self.inner.make_durable()
-    }
-
-    fn disk_bytes(&self) -> u64 {
-        0
-    }
-
-    fn dir(&self) -> Option<&Path> {
-        None
-    }
-}
-
 #[test]
-fn a_slow_reader_never_puts_an_old_record_back_whatever_the_size_of_the_new_one() {
-    for cache_bytes in [0, 1_000, 40_000, 1 << 20] {
-        for op in [put("k", vec![2; 65_000]), put("k", "new"), delete("k")] {
-            let engine = memory();
-            let (state, mut writer, mut tape) = named(&engine);
-            writer.apply_range(&[tape.entry(write(1, vec![put("k", "old")]))]).unwrap();
-            state.make_durable().unwrap();
-            drop((state, writer));
-            let ((reached, is_reached), (go, goes)) = (channel(), channel());
-            let key = record::head_key(Space::Record, b"k");
-            let gated = Arc::new(Gated { inner: engine, key, gate: Lock::new(None) });
-            let (state, mut writer) = State::open(gated.clone(), cache_bytes).unwrap();
-            *gated.gate.lock() = Some((reached, goes));
-            std::thread::scope(|scope| {
-                let reader = scope.spawn(|| state.get(b"k").unwrap().record.unwrap().value);
-                is_reached.recv().unwrap();
-                writer.apply_range(&[tape.entry(write(2, vec![op.clone()]))]).unwrap();
-                go.send(()).unwrap();
-                assert_eq!(reader.join().unwrap(), &b"old"[..]);
-            });
-            let expected = if let Op::Put { value, .. } = &op { Some(value.clone()) } else { None };
-            for _ in 0..3 {
-                assert_eq!(state.get(b"k").unwrap().record.map(|record| record.value), expected, "{cache_bytes}");
-            }
+fn the_cache_never_answers_with_a_replaced_value() {
+    let dir = tempfile::tempdir().unwrap();
+    let (state, mut writer) = State::open(in_dir(dir.path()), LARGE_CACHE).unwrap();
+    let mut tape = Tape::default();
+    writer.apply_range(&[tape.entry(genesis())]).unwrap();
+    for (sequence, fill) in (1..).zip([1u8, 2, 1]) {
+        writer.apply_range(&[tape.entry(write(sequence, vec![put("k", vec![fill; 900])]))]).unwrap();
+        state.make_durable().unwrap();
+        let expected = Record { mod_index: tape.last.index, value: vec![fill; 900].into() };
+        for _ in 0..2 {
+            assert_eq!(state.get(b"k").unwrap().record.as_ref(), Some(&expected));
         }
     }
+    assert_eq!(state.cache_misses(), 2);
 }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use super::scan::ScanError;
 use super::*;
-use crate::limits::{SCAN_IDLE_MS_MAX, SCAN_UNDO_BYTES_MAX, SCANS};
+use crate::limits::{SCAN_IDLE_MS_MAX, SCAN_OVERTAKEN_BYTES_MAX, SCANS};
 
 /// A scan in progress, and the records that it must show.
 struct Walk {
@@ -33,7 +33,7 @@ impl Walk {
         }
     }
 
-    fn page(&mut self, state: &State, records_max: usize, notify: bool) {
+    fn page(&mut self, state: &State, records_max: usize) {
         if self.done {
             return;
         }
@@ -42,9 +42,6 @@ impl Walk {
             assert!(key > self.after);
             self.after = key.clone();
             self.found.insert(key, record);
-        }
-        if notify {
-            state.scan_passed(self.id, &self.after);
         }
         self.done = page.done;
         if self.done {
@@ -62,7 +59,7 @@ fn nth(n: u16) -> Vec<u8> {
 enum Action {
     Write(Vec<(u16, Option<usize>)>),
     Begin(usize),
-    Page(usize, usize, bool),
+    Page(usize, usize),
     Durable,
 }
 
@@ -72,7 +69,7 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
     let action = prop_oneof![
         5 => proptest::collection::vec(op, 1..60).prop_map(Action::Write),
         1 => (0..3usize).prop_map(Action::Begin),
-        6 => (0..8usize, prop_oneof![1..60usize, 100..500usize], any::<bool>()).prop_map(|(which, max, notify)| Action::Page(which, max, notify)),
+        6 => (0..8usize, prop_oneof![1..60usize, 100..500usize]).prop_map(|(which, max)| Action::Page(which, max)),
         1 => Just(Action::Durable),
     ];
     proptest::collection::vec(action, 1..60)
@@ -81,7 +78,6 @@ fn actions() -> impl Strategy<Value = Vec<Action>> {
 fn run(engine: Arc<dyn Engine>, actions: Vec<Action>) {
     let (state, mut writer, mut tape) = named(&engine);
     let mut model = BTreeMap::new();
-    // More keys than are read at once, so that every source of a page is cut off somewhere.
     let many = (0..400).map(|n| (n, Some(9))).collect();
     let mut walks: Vec<Walk> = Vec::new();
     for action in [Action::Write(many)].into_iter().chain(actions) {
@@ -102,9 +98,9 @@ fn run(engine: Arc<dyn Engine>, actions: Vec<Action>) {
                 writer.apply_range(&[tape.entry(write(index, ops))]).unwrap();
             }
             Action::Begin(prefix) => walks.push(Walk::begin(&state, [&b""[..], b"x/", b"y"][prefix], &model)),
-            Action::Page(which, max, notify) if !walks.is_empty() => {
+            Action::Page(which, max) if !walks.is_empty() => {
                 let which = which % walks.len();
-                walks[which].page(&state, max, notify);
+                walks[which].page(&state, max);
             }
             Action::Page(..) => {}
             Action::Durable => drop(state.make_durable().unwrap()),
@@ -112,10 +108,9 @@ fn run(engine: Arc<dyn Engine>, actions: Vec<Action>) {
     }
     for walk in &mut walks {
         while !walk.done {
-            walk.page(&state, 170, true);
+            walk.page(&state, 170);
         }
     }
-    assert_eq!(state.scans.lock().undo_size(), (0, 0), "nothing is kept once no scan is open");
 }
 
 proptest! {
@@ -164,6 +159,9 @@ fn scans_are_consistent_while_another_thread_writes() {
                 let writes = (0..6).map(|n| write(first + n, group((round * 7 + n * 31) % 200, first + n)));
                 let entries = tape.entries(&writes.collect::<Vec<_>>());
                 writer.apply_range(&entries).unwrap();
+                if round % 40 == 0 {
+                    state.make_durable().unwrap();
+                }
             }
             stop.store(true, Ordering::SeqCst);
             scanner.join().unwrap();
@@ -200,16 +198,14 @@ fn scans_are_counted_by_caller_and_an_idle_one_makes_room() {
 }
 
 #[test]
-fn client_scans_never_starve_the_core_this_process_or_a_snapshot() {
-    let (state, writer, _) = named(&memory());
+fn client_scans_never_starve_the_core_or_this_process() {
+    let (state, _writer, _) = named(&memory());
     let mut machines = (0..).map(|n| member(&format!("edge/e{n}")));
     while state.open_scan_for(machines.next().unwrap(), 0).is_ok() {}
     state.open_scan_for(member("authority/a1"), 0).unwrap();
     while state.open_scan_for(member("operator/greedy"), 0).is_ok() {}
     state.open_scan_for(member("authority/a1"), 0).unwrap();
     state.open_scan(0).unwrap();
-    let (dump, _, _) = writer.open_dump().unwrap();
-    state.close_scan(dump);
 }
 
 #[test]
@@ -223,20 +219,17 @@ fn a_scan_ends_when_it_was_idle_for_too_long() {
 }
 
 #[test]
-fn a_position_that_a_scan_has_passed_is_not_shown_again() {
+fn a_page_ends_at_either_limit_but_has_at_least_one_record() {
     let (state, mut writer, mut tape) = named(&memory());
-    writer.apply_range(&[tape.entry(write(1, vec![put("a", "1"), put("b", "1"), put("c", "1")]))]).unwrap();
-    let id = state.open_scan(0).unwrap();
-    let read = |after: &'static [u8]| state.scan_page(id, 0, b"", &Bytes::from_static(after), 9, 900);
-    state.scan_passed(id, &Bytes::from_static(b"b"));
-    state.scan_passed(id, &Bytes::from_static(b"a"));
-    // The old record of "a" is no longer saved, so the scan cannot return it.
-    writer.apply_range(&[tape.entry(write(2, vec![put("a", "2"), put("c", "2")]))]).unwrap();
-    assert!(matches!(read(b""), Err(ScanError::Lost)));
-    assert!(matches!(read(b"a"), Err(ScanError::Lost)));
-    let page = read(b"b").unwrap();
-    assert_eq!(page.records.len(), 1);
-    assert_eq!(page.records[0].1.value, &b"1"[..]);
+    let ops = ["a", "b", "c"].map(|name| put(name, vec![1; 999])).to_vec();
+    writer.apply_range(&[tape.entry(write(1, ops))]).unwrap();
+    let (id, start) = (state.open_scan(0).unwrap(), Bytes::new());
+    for (records_max, bytes_max, expected) in [(9, 1, 1), (9, 1_999, 1), (9, 2_000, 2), (2, 9_000, 2), (3, 3_000, 3)] {
+        let page = state.scan_page(id, 0, b"", &start, records_max, bytes_max).unwrap();
+        assert_eq!((page.records.len(), page.done), (expected, expected == 3), "{records_max} {bytes_max}");
+    }
+    let keys = state.scan_keys(id, 0, b"", &start, 9, 3).unwrap();
+    assert!(keys.done && keys.records.iter().all(|(_, record)| record.value.is_empty()));
 }
 
 /// Overwrites sixteen large records once.
@@ -247,56 +240,29 @@ fn overwrite(writer: &mut StateWriter, tape: &mut Tape) {
 }
 
 #[test]
-fn too_many_retained_records_end_only_the_oldest_scan() {
+fn too_much_retained_memory_ends_the_scans_of_the_machine_that_has_most() {
     let (state, mut writer, mut tape) = named(&memory());
-    overwrite(&mut writer, &mut tape);
-    let old = state.open_scan(0).unwrap();
-    overwrite(&mut writer, &mut tape);
-    let young = state.open_scan(0).unwrap();
-    let rounds = SCAN_UNDO_BYTES_MAX / (16 * 60_065);
-    (1..rounds).for_each(|_| overwrite(&mut writer, &mut tape));
-    assert!(!lost(&state, old, 0) && !lost(&state, young, 0));
-    overwrite(&mut writer, &mut tape);
-    assert!(lost(&state, old, 0));
-    assert!(!lost(&state, young, 0));
-    state.close_scan(young);
-    assert_eq!(state.scans.lock().undo_size(), (0, 0));
+    // Enough for two of the three states.
+    state.scans.lock().memory_bytes_max = 2_500_000;
+    let mut ids = vec![state.open_scan(0).unwrap()];
+    for (name, count) in [("authority/a1", 3), ("edge/greedy", 2), ("edge/modest", 1)] {
+        state.make_durable().unwrap();
+        overwrite(&mut writer, &mut tape);
+        ids.extend((0..count).map(|_| state.open_scan_for(member(name), 0).unwrap()));
+    }
+    let ended: Vec<_> = ids.iter().map(|id| lost(&state, *id, 0)).collect();
+    assert_eq!(ended, [false, false, false, false, true, true, false]);
 }
 
 #[test]
-fn a_machines_stuck_scan_is_ended_before_the_older_one_of_the_authority() {
-    let (state, mut writer, mut tape) = named(&memory());
-    overwrite(&mut writer, &mut tape);
-    let authority = state.open_scan_for(member("authority/a1"), 0).unwrap();
-    let stuck = state.open_scan_for(member("edge/e1"), 0).unwrap();
-    state.scan_passed(authority, &Bytes::from_static(&[15]));
-    (0..=SCAN_UNDO_BYTES_MAX / (16 * 60_065)).for_each(|_| overwrite(&mut writer, &mut tape));
-    assert!(lost(&state, stuck, 0));
-    assert!(state.scan_page(authority, 0, b"", &Bytes::from_static(&[15]), 1, 1).is_ok());
-}
-
-#[test]
-fn a_snapshot_in_the_making_outlives_client_scans() {
+fn too_many_writes_end_a_callers_scan_but_not_one_of_this_process() {
     let (state, mut writer, mut tape) = named(&memory());
     overwrite(&mut writer, &mut tape);
     let expected = contents(&state);
-    let (dump, _, _) = writer.open_dump().unwrap();
-    let client = state.open_scan(0).unwrap();
-    (0..=SCAN_UNDO_BYTES_MAX / (16 * 60_065)).for_each(|_| overwrite(&mut writer, &mut tape));
-    assert!(lost(&state, client, 0));
-    assert_eq!(scan(&state, dump, b"", 5), expected);
-    state.close_scan(dump);
-    assert_eq!(state.scans.lock().undo_size(), (0, 0));
-}
-
-#[test]
-fn a_snapshot_that_makes_no_progress_is_ended_too() {
-    let (state, mut writer, mut tape) = named(&memory());
-    let (dump, _, _) = writer.open_dump().unwrap();
-    let id = dump;
+    let (own, stuck) = (state.open_scan(0).unwrap(), state.open_scan_for(member("edge/e1"), 0).unwrap());
     overwrite(&mut writer, &mut tape);
-    state.scans.lock().pretend_undo_bytes(4 * SCAN_UNDO_BYTES_MAX);
-    assert!(!lost(&state, id, 0));
-    overwrite(&mut writer, &mut tape);
-    assert!(lost(&state, id, 0));
+    assert!(!lost(&state, stuck, 0));
+    (0..SCAN_OVERTAKEN_BYTES_MAX / (16 * 60_000)).for_each(|_| overwrite(&mut writer, &mut tape));
+    assert!(lost(&state, stuck, 0));
+    assert_eq!(scan(&state, own, b"", 5), expected);
 }

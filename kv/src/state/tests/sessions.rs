@@ -15,7 +15,8 @@ fn one(writer: &mut StateWriter, tape: &mut Tape, payload: Bytes) -> Outcome {
 
 #[test]
 fn a_retry_gets_the_first_answer_and_changes_nothing() {
-    let engine = memory();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = in_dir(dir.path());
     let (state, mut writer, mut tape) = named(&engine);
     let condition = Condition { key: key("a"), mod_index: 99 };
     let unmet = Write { conditions: vec![condition], ..write_of(2, vec![put("a", "3")]) };
@@ -66,7 +67,8 @@ fn as_many_answers_as_the_bound_are_kept_and_an_older_one_is_refused() {
 
 #[test]
 fn the_client_that_wrote_longest_ago_is_forgotten_first() {
-    let engine = memory();
+    let dir = tempfile::tempdir().unwrap();
+    let engine = in_dir(dir.path());
     let (state, mut writer, mut tape) = named(&engine);
     let clients = SESSIONS_MAX as u64;
     let mut payloads: Vec<_> =
@@ -76,26 +78,21 @@ fn the_client_that_wrote_longest_ago_is_forgotten_first() {
     for range in tape.entries(&payloads).chunks(256) {
         writer.apply_range(range).unwrap();
     }
-    let kept = |writer: &StateWriter| {
-        let (id, _, sessions) = writer.open_dump().unwrap();
-        state.close_scan(id);
-        sessions.into_iter().map(|(client, _)| client).collect::<Vec<_>>()
-    };
-    assert_eq!(kept(&writer).len(), SESSIONS_MAX);
+    let kept = || stored_sessions(&state).into_iter().map(|(client, _)| client).collect::<Vec<_>>();
+    assert_eq!(kept().len(), SESSIONS_MAX);
     one(&mut writer, &mut tape, write_as(clients, 1, 1, vec![put("b", "1")]));
     let expected: Vec<_> = (0..=clients).filter(|who| *who != 1).map(client).collect();
-    assert_eq!(kept(&writer), expected);
+    assert_eq!(kept(), expected);
     // A forgotten client starts again, even if it is forgotten and returns within one range.
     let back = [write_as(clients + 1, 1, 1, vec![put("b", "2")]), write_as(2, 5, 5, vec![put("b", "3")])];
     let outcomes = writer.apply_range(&tape.entries(&back)).unwrap().outcomes;
     assert_eq!(outcomes[1], Outcome::Written { index: tape.last.index });
-    let (id, point, sessions) = writer.open_dump().unwrap();
-    state.close_scan(id);
+    let (point, sessions) = (state.point(), stored_sessions(&state));
     assert_eq!(sessions.len(), SESSIONS_MAX);
     assert_eq!(point.state_hash, recomputed(&contents(&state), &sessions));
     state.make_durable().unwrap();
-    let reopened = open(&engine).0.point();
-    assert_eq!(reopened, state.point());
+    drop((state, writer));
+    assert_eq!(open(&engine).0.point(), point);
 }
 
 #[test]
