@@ -136,6 +136,13 @@ impl Drop for Downstream {
 }
 
 impl Feed {
+    /// Frees the frames that end before an index; a downstream that needs them reads the log.
+    pub fn evict_before(&self, before: u64) {
+        let mut ring = self.ring.lock();
+        let old = ring.frames.partition_point(|frame| frame.last < before);
+        ring.bytes -= ring.frames.drain(..old).map(|frame| frame.bytes.len()).sum::<usize>();
+    }
+
     /// Creates a feed of this log.
     pub fn new(
         log: Log,

@@ -13,6 +13,8 @@ pub const LOG_CACHE_BYTES: usize = 16 * 1024 * 1024;
 pub const SIMULATED_LOG_BYTES: (u64, usize) = (16 * 1024, 16 * 1024);
 /// Bytes of changes that a simulated host keeps for watches, and of frames for its downstreams.
 pub const SIMULATED_RING_BYTES: usize = 64 * 1024;
+/// Bytes of log above which an empty replica takes a snapshot, which costs a third of applying the entries.
+pub const REPLAYED_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Entries between two positions in the log's index in memory.
 pub const LOG_INDEX_INTERVAL: u64 = 64;
 /// Jobs waiting for the log's thread.
@@ -40,7 +42,7 @@ pub const STORED_KEY_BYTES_MAX: usize = KEY_BYTES_MAX + 32;
 /// Largest value that a table has next to its key, in bytes. Longer ones are in value files. Part of the state hash.
 pub const INLINE_BYTES_MAX: usize = 512;
 /// Size at which a block of a table is closed, in bytes. A read checks one whole block.
-pub const BLOCK_BYTES: usize = 384;
+pub const BLOCK_BYTES: usize = 176;
 /// Bytes of blocks for which a table keeps one key in memory.
 pub const FENCE_BYTES: usize = 16 * 1024;
 /// Bytes of blocks at which a table is closed. It is built in memory.
@@ -49,6 +51,8 @@ pub const TABLE_BYTES: usize = 4 * 1024 * 1024;
 pub const SIMULATED_TABLE_BYTES: usize = 1024;
 /// Size that a smaller run counts as when merges are planned, in bytes.
 pub const RUN_BYTES_MIN: usize = 8 * 1024;
+/// Keys whose lookups wait for the memory together.
+pub const PREFETCHED_KEYS: usize = 32;
 /// Runs on disk above which flushes wait for merges.
 pub const RUNS_MAX: usize = 48;
 /// Bytes that may be written in a second while runs are merged for the sake of readers.

@@ -144,9 +144,14 @@ impl Index {
     }
 
     fn shrink_cache(&mut self) {
+        self.evict(self.cache_bytes_max, u64::MAX);
+    }
+
+    /// Drops cached entries before an index, until at most `bytes` are left.
+    fn evict(&mut self, bytes: usize, before: u64) {
         let in_files = self.in_files();
-        while self.cache_bytes > self.cache_bytes_max
-            && self.cache.front().is_some_and(|entry| entry.point.index <= in_files)
+        while self.cache_bytes > bytes
+            && self.cache.front().is_some_and(|entry| entry.point.index <= in_files && entry.point.index < before)
         {
             let gone = self.cache.pop_front().expect("just seen");
             self.cache_bytes -= gone.payload.len() + RECORD_HEADER_BYTES;
@@ -372,6 +377,14 @@ impl Log {
             Some(held) if held < upto => held.max(self.index_keeping(keep_bytes.saturating_add(held_bytes_max))),
             _ => upto,
         }
+    }
+
+    /// Frees the memory of the entries before an index, which are read from the files from now on; returns the bytes.
+    pub fn evict_before(&self, before: u64) -> usize {
+        let mut index = self.shared.index.write();
+        let bytes = index.cache_bytes;
+        index.evict(0, before);
+        bytes - index.cache_bytes
     }
 
     /// Bytes of entries that wait in memory for the disk, except those that are cached anyway.

@@ -17,14 +17,14 @@ use cinnabar_runtime::shutdown::Drained;
 use cinnabar_runtime::threads::{blocking, exit};
 use cinnabar_runtime::{
     AcceptorLimits, Admin, AuthoritiesCheck, Env, Hangup, Identity, NodeName, ProcessError, Role, Shutdown, Tls,
-    descriptors, fs, memory, scrape, systemd, telemetry,
+    allocator, descriptors, fs, memory, scrape, systemd, telemetry,
 };
 
 use crate::config::{NodeConfig, RaftConfig, ReplicaConfig, SocketsConfig, VoterConfig, resp_tcp};
 use crate::directory;
 use crate::files::unless_missing;
 use crate::formats::Build;
-use crate::limits::{FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
+use crate::limits::{FLUSH_BYTES, FLUSH_INTERVAL_MS, LOG_KEEP_BYTES_MIN, LOG_KEEP_PART, PURGE_INTERVAL_MS};
 use crate::local::{CheckpointFile, Local, LocalOptions};
 use crate::log::{Log, LogError};
 use crate::metrics::Metrics;
@@ -254,12 +254,37 @@ fn worth_keeping(configured: u64, live_bytes: u64) -> u64 {
     configured.min((live_bytes / LOG_KEEP_PART).max(LOG_KEEP_BYTES_MIN))
 }
 
+/// Frees the memory of entries and frames that are older than two ticks: downstreams that keep up have them.
+#[derive(Default)]
+struct Eviction {
+    /// The applied index at the last two ticks.
+    applied: [u64; 2],
+    /// Bytes that were freed since memory was last returned to the system.
+    bytes: usize,
+}
+
+impl Eviction {
+    fn tick(&mut self, core: &Core) {
+        let [before, last] = self.applied;
+        self.applied = [last, core.local.applied_index()];
+        core.feed.evict_before(before);
+        let bytes = core.log.evict_before(before);
+        self.bytes += bytes;
+        // After a burst of writes, nothing may allocate again, which is when the allocator would return it.
+        if bytes < FLUSH_BYTES / 16 && self.bytes >= FLUSH_BYTES {
+            self.bytes = 0;
+            allocator::give_back();
+        }
+    }
+}
+
 /// Keeps the state durable, the log short, the gauges current, and the disk from filling up.
 async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
     let mut tick = tokio::time::interval(Duration::from_millis(FLUSH_INTERVAL_MS));
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let purge_interval = PURGE_INTERVAL_MS.div_ceil(FLUSH_INTERVAL_MS).max(1);
     let (mut turn, mut leader_seen) = (0u64, String::new());
+    let mut eviction = Eviction::default();
     loop {
         tick.tick().await;
         let Some(core) = node.core() else { continue };
@@ -295,6 +320,7 @@ async fn keep(node: Arc<Node>, log_keep_bytes: u64) {
                 replica.purge(log_keep_bytes);
             }
         }
+        eviction.tick(core);
         watch_disk(&node, core);
         gauges(&node, core, &mut leader_seen, turn);
     }

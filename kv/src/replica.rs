@@ -206,6 +206,8 @@ pub struct Replica {
     frames: Mutex<()>,
     /// The state must be replaced before further entries are applied.
     needs_snapshot: AtomicBool,
+    /// This process has asked for a snapshot. If that failed, it takes the log, however long that is.
+    has_fetched: AtomicBool,
     env: Env,
     tls: Arc<Tls>,
     metrics: Metrics,
@@ -337,6 +339,7 @@ impl Replica {
             connected: Mutex::default(),
             frames: Mutex::new(()),
             needs_snapshot: AtomicBool::new(is_reselected),
+            has_fetched: AtomicBool::new(false),
             local: params.local,
             log: params.log,
             milestones: params.milestones,
@@ -571,7 +574,9 @@ impl Replica {
         let chain_head = if applied.index > 0 { applied.head.to_bytes() } else { Bytes::new() };
         let below_tier = self.discovery.below_tier(self.follows_relay());
         let wants_missed = self.local.fetcher().is_some();
-        let request = TailRequest { store_id, after_index: applied.index, chain_head, wants_missed, below_tier };
+        let prefers_snapshot = applied.index == 0 && !self.has_fetched.load(Ordering::Acquire);
+        let after_index = applied.index;
+        let request = TailRequest { store_id, after_index, chain_head, wants_missed, below_tier, prefers_snapshot };
         let silent = Duration::from_millis(UPSTREAM_SILENT_MS_MAX);
         let frames = match tokio::time::timeout(silent, client.tail(request)).await {
             Ok(Ok(frames)) => frames.into_inner(),
@@ -787,6 +792,7 @@ impl Replica {
     /// Fetches a snapshot, verifies it, and serves its state in place of the old one.
     async fn fetch(&self, client: &mut ReplicationClient<Channel>) -> Result<(), TailEnd> {
         self.local.set_stale(true);
+        self.has_fetched.store(true, Ordering::Release);
         let result = self.fetch_and_install(client).await;
         match &result {
             Ok(()) => self.metrics.snapshots_installed.increment(1),

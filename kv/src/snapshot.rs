@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use cinnabar_kv_api::limits::RECORD_BYTES_MAX;
 use cinnabar_kv_api::{ChainHead, Checkpoint, SignedCheckpoint, StateHash, StoreId, codec};
-use cinnabar_runtime::fs::{self, File, sync_dir};
+use cinnabar_runtime::fs::{self, File};
 use cinnabar_runtime::id::ClusterId;
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +21,7 @@ use crate::files::{with_checksum, without_checksum};
 use crate::limits::{INLINE_BYTES_MAX, SNAPSHOT_BUFFER_BYTES, SNAPSHOT_HEADER_BYTES_MAX, STORED_KEY_BYTES_MAX};
 use crate::log::LogPoint;
 use crate::state::hash::{Partitions, SESSION_PREFIX};
-use crate::state::{Entry, ImportError, Importer, Place, Point, Record, RecordWriter, Selection, Snapshot, Value};
+use crate::state::{Entry, ImportError, Importer, Point, Record, RecordWriter, Selection, Snapshot, Storage, Value};
 use crate::store::{Engine, StoreError};
 
 const MAGIC: &[u8; 8] = b"CINNASNP";
@@ -163,7 +163,8 @@ impl Dump {
         Self { selection, ..self }
     }
 
-    /// Writes the file: first next to `path`, then moves it there, synced. Blocks; memory stays bounded.
+    /// Writes the file: first next to `path`, then moves it there. It is not synced: no later process uses it.
+    /// Blocks; memory stays bounded.
     ///
     /// # Errors
     /// [`SnapshotError`]; nothing is then left at `path`.
@@ -189,9 +190,6 @@ impl Dump {
             return Err(error);
         }
         fs::rename(&fresh, path)?;
-        if let Some(dir) = path.parent() {
-            sync_dir(dir)?;
-        }
         Ok(header)
     }
 
@@ -225,8 +223,7 @@ impl Dump {
             Ok::<_, SnapshotError>(true)
         })?;
         out.write_all(&[END])?;
-        out.flush()?;
-        Ok(out.get_ref().sync_all()?)
+        Ok(out.flush()?)
     }
 }
 
@@ -320,7 +317,7 @@ impl Source {
         let added = if !is_long {
             each(key, Entry { mod_index, value: Value::Inline(body) })
         } else if let Ok(hash) = body.try_into() {
-            each(key, Entry { mod_index, value: Value::Long { length, hash, place: Place::Absent } })
+            each(key, Entry { mod_index, value: Value::Long { length, hash, place: Storage::Absent } })
         } else {
             each(key, Entry::of(&Record { mod_index, value: Bytes::copy_from_slice(body) }, &mut [0; 32]))
         };
@@ -346,7 +343,7 @@ pub fn verify(path: &Path, mut each: impl FnMut(&Bytes, &Record) -> io::Result<(
         let value = match entry.value {
             _ if key.starts_with(SESSION_PREFIX) => return Ok(()),
             Value::Inline(value) => Bytes::copy_from_slice(value),
-            Value::Long { place: Place::Memory(value), .. } => value.clone(),
+            Value::Long { place: Storage::Memory(value), .. } => value.clone(),
             Value::Long { .. } => return Ok(()),
         };
         each(&Bytes::copy_from_slice(key), &Record { mod_index: entry.mod_index, value })

@@ -51,7 +51,7 @@ pub use import::{ImportError, Importer};
 pub(crate) use meta::MANIFEST_BYTES_MAX;
 pub use meta::Point;
 use namespace::Namespaces;
-pub use record::{Entry, Place, Record, Value, ValueHash};
+pub use record::{Entry, Record, Storage, Value, ValueHash};
 pub use record_writer::RecordWriter;
 pub use selection::Selection;
 pub use sessions::session_of;
@@ -263,7 +263,7 @@ impl State {
     pub(crate) fn get_in(&self, snapshot: &Snapshot, key: &[u8]) -> Result<Option<Record>, StoreError> {
         let Some(entry) = snapshot.entry(key)? else { return Ok(None) };
         let value = match entry.value {
-            Value::Long { hash, place: Place::File(_) | Place::Absent, .. } => match self.cache.get(hash) {
+            Value::Long { hash, place: Storage::File(_) | Storage::Absent, .. } => match self.cache.get(hash) {
                 Some(value) => value,
                 None => {
                     self.cache_misses.fetch_add(1, Ordering::Relaxed);
@@ -274,7 +274,7 @@ impl State {
             },
             _ => self.value(snapshot, key, entry)?,
         };
-        if let Value::Long { hash, place: Place::Absent, .. } = entry.value
+        if let Value::Long { hash, place: Storage::Absent, .. } = entry.value
             && let Some(source) = self.source.get()
         {
             source.note_hit(hash);
@@ -284,7 +284,7 @@ impl State {
 
     /// Reads the value of a snapshot's entry, without the cache.
     pub(crate) fn value(&self, snapshot: &Snapshot, key: &[u8], entry: Entry<'_>) -> Result<Bytes, StoreError> {
-        if let Value::Long { hash, place: Place::Absent, .. } = entry.value
+        if let Value::Long { hash, place: Storage::Absent, .. } = entry.value
             && let Some(value) = self.source.get().and_then(|source| source.get(hash))
             && entry.has_long_value(&value)
         {

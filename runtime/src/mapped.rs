@@ -28,6 +28,19 @@ impl Mapped {
         Ok(Self(Backing::File(map)))
     }
 
+    /// Asks the processor to bring a range into its cache, and does not wait for that. Never reads the disk.
+    #[inline]
+    pub fn prefetch(&self, range: Range<usize>) {
+        #[cfg(target_arch = "x86_64")]
+        for offset in (range.start & !63..range.end).step_by(64) {
+            use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+            // SAFETY: every x86-64 processor has the instruction, and it accepts any address.
+            unsafe { _mm_prefetch::<_MM_HINT_T0>(self.as_ptr().wrapping_add(offset).cast()) };
+        }
+        #[cfg(not(target_arch = "x86_64"))]
+        let _ = range;
+    }
+
     /// Reads a range from the disk, as far as it is inside the file. Kernels before Linux 5.14 cannot; it is then read
     /// when it is used.
     ///

@@ -3377,6 +3377,9 @@ pub struct TailRequest {
     /// Unless 0: only a voter, or a relay of a lower tier than this, may feed the caller. Others answer UNAVAILABLE.
     #[prost(uint32, tag = "4")]
     pub below_tier: u32,
+    /// The caller has no state: if the log is long, the answer is OUT_OF_RANGE, and a snapshot is faster.
+    #[prost(bool, tag = "6")]
+    pub prefers_snapshot: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TailResponse {

@@ -18,6 +18,7 @@ use super::access::caller;
 use super::hints::{Hints, Missed};
 use super::unassigned;
 use crate::feed::{Downstream, FeedError};
+use crate::limits::REPLAYED_BYTES_MAX;
 use crate::limits::{FETCH_BEHIND_MS_MAX, RECORD_READS, STORED_KEY_BYTES_MAX};
 use crate::local::ReadError;
 use crate::metrics::count_limited;
@@ -124,6 +125,9 @@ impl Replication for ReplicationService {
         check_votes(&core)?;
         check_tier(&core, request.below_tier)?;
         let downstream = core.feed.subscribe(caller, store_id, request.after_index, head)?;
+        if request.prefers_snapshot && core.log.disk_bytes() > REPLAYED_BYTES_MAX && core.local.selection().is_whole() {
+            return Err(Status::out_of_range("the log is long: take a snapshot"));
+        }
         let hints = request.wants_missed.then(|| Hints::new(self.missed.clone()));
         let tailing = Tailing { node: self.node.clone(), core, hints, downstream };
         // Frames are pulled, never pushed: those for a slow reader wait in the log, not in memory.

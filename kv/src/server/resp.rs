@@ -127,6 +127,9 @@ pub trait Source: Clone + Send + Sync + 'static {
         Ok(())
     }
 
+    /// Announces that these keys are read next.
+    fn prefetch(&self, _keys: &[&[u8]]) {}
+
     /// The applied index.
     ///
     /// # Errors

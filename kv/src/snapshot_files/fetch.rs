@@ -227,7 +227,9 @@ impl Fetch {
             return Err(Status::unavailable("the upstream ended the snapshot early"));
         }
         let Some(file) = self.file.take() else { return Err(Status::unavailable("the snapshot is empty")) };
-        file.sync_all().map_err(|error| io_status(&error))?;
+        if self.installs_on.is_none() {
+            file.sync_all().map_err(|error| io_status(&error))?;
+        }
         let path = self.path(self.index);
         (self.index, self.offset) = (0, 0);
         self.hasher.reset();

@@ -1,13 +1,13 @@
 //! Applies entries: total and deterministic. No clock, no randomness, no panic; an invalid command is refused, in the
 //! same way on every node.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry as Place;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use cinnabar_kv_api::namespace::NamespaceCommand;
 use cinnabar_kv_api::{ClientId, Command, Entry, Op, Write};
+use indexmap::IndexMap;
+use indexmap::map::Entry as Slot;
 use serde::{Deserialize, Serialize};
 
 use super::hash::{self, Digest, SESSION_PREFIX};
@@ -100,15 +100,15 @@ impl KeyChange {
 /// The keys that a range has read or changed, up to entry `index`.
 struct Touched<'a> {
     before: &'a Snapshot,
-    keys: BTreeMap<Bytes, KeyChange>,
+    keys: IndexMap<Bytes, KeyChange>,
     index: u64,
 }
 
 impl Touched<'_> {
     fn touch(&mut self, key: Bytes) -> Result<&mut KeyChange, StoreError> {
         Ok(match self.keys.entry(key) {
-            Place::Occupied(place) => place.into_mut(),
-            Place::Vacant(place) => {
+            Slot::Occupied(place) => place.into_mut(),
+            Slot::Vacant(place) => {
                 let change = KeyChange::of(place.key(), self.before.entry(place.key())?);
                 place.insert(change)
             }
@@ -118,9 +118,13 @@ impl Touched<'_> {
 
 /// Watches read the changes of a namespace from its history, so they are not listed here.
 impl namespace::Stored for Touched<'_> {
+    fn prefetch(&mut self, keys: &[Bytes]) {
+        self.before.prefetch(keys.iter().map(|key| &key[..]));
+    }
+
     fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
         let place = self.keys.entry(key.clone());
-        if let Place::Occupied(place) = &place
+        if let Slot::Occupied(place) = &place
             && let Some(new) = &place.get().new
         {
             return Ok(new.as_ref().map(|record| record.value.clone()));
@@ -191,7 +195,7 @@ impl StateWriter {
         }
         let mut outcomes = Vec::with_capacity(entries.len());
         let before = self.state.snapshot();
-        let mut touched = Touched { before: &before, keys: BTreeMap::new(), index: 0 };
+        let mut touched = Touched { before: &before, keys: IndexMap::new(), index: 0 };
         let mut changes = Vec::new();
         for entry in entries {
             assert_eq!(entry.point.index, self.tip.meta.applied.index + 1, "entries are applied in their order");
@@ -213,7 +217,8 @@ impl StateWriter {
     }
 
     /// Counts and hashes the changed records; returns their run, and the keys whose long values are replaced.
-    fn settle(&mut self, touched: BTreeMap<Bytes, KeyChange>) -> (Run, Vec<Bytes>) {
+    fn settle(&mut self, mut touched: IndexMap<Bytes, KeyChange>) -> (Run, Vec<Bytes>) {
+        touched.sort_keys();
         let (mut run, mut replaced) = (RunBuilder::with_capacity(128 * touched.len()), Vec::new());
         let mut value_hash = [0; 32];
         for (key, KeyChange { old, new }) in touched {
@@ -314,6 +319,7 @@ impl StateWriter {
             }
         }
         if matches!(outcome, Outcome::Written { .. }) {
+            touched.before.prefetch(write.ops.iter().skip(1).map(|op| op.key().as_bytes()));
             for op in write.ops {
                 let (key, value) = match op {
                     Op::Put { key, value } => (key.to_bytes(), Some(value)),

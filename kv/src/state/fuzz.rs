@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use cinnabar_kv_api::codec;
 
-use super::record::{Entry, Location, Place, Value};
+use super::record::{Entry, Location, Storage, Value};
 use super::sstable::{Builder, Cursor, HashedKey, Index, Table, TableFile};
 use super::sstable_file;
 use crate::limits::TABLE_BYTES;
@@ -18,8 +18,8 @@ const KEYS_MAX: usize = 256;
 /// A valid input with several blocks and buckets, and with every kind of entry that a file has.
 pub fn sample_table() -> Vec<u8> {
     let long = |place| Value::Long { length: 600, hash: &[7; 32], place };
-    let in_file = Place::File(Location { file: 1, offset: 900 });
-    let values = [Some(Value::Inline(&[b'v'; 40])), None, Some(long(in_file)), Some(long(Place::Absent))];
+    let in_file = Storage::File(Location { file: 1, offset: 900 });
+    let values = [Some(Value::Inline(&[b'v'; 40])), None, Some(long(in_file)), Some(long(Storage::Absent))];
     let mut builder = Builder::default();
     for (mod_index, value) in (100..140).zip(values.into_iter().cycle()) {
         builder.push(format!("key/{mod_index}").as_bytes(), value.map(|value| Entry { mod_index, value }));

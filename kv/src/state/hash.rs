@@ -15,11 +15,15 @@ use aws_lc_rs::cipher::{AES_256, EncryptingKey, EncryptionContext, UnboundCipher
 use bytes::Bytes;
 use cinnabar_kv_api::StateHash;
 use cinnabar_kv_api::limits::SERVICE_PREFIX;
+use cinnabar_runtime::threads::map_in_parallel;
 
 use super::record::{Entry, Value};
 
 /// Numbers in a sum.
 const LANES: usize = 1024;
+/// Digests that a thread adds up before it takes the next ones, and the threads.
+const DIGESTS_PER_TURN: usize = 512;
+const THREADS_MAX: usize = 4;
 const RECORD_DOMAIN: &str = "cinnabar 2026 kv state record v2";
 const SUM_DOMAIN: &str = "cinnabar 2026 kv state sum v2";
 const STATE_DOMAIN: &str = "cinnabar 2026 kv state partitions v1";
@@ -88,6 +92,15 @@ pub struct Sum {
 }
 
 impl Sum {
+    const EMPTY: Self = Self { records: 0, lanes: [0; LANES] };
+
+    fn add(&mut self, digest: &Digest) {
+        self.records += 1;
+        for (lane, number) in self.lanes.iter_mut().zip(&expand(digest)) {
+            *lane = lane.wrapping_add(u16::from_le_bytes(*number));
+        }
+    }
+
     /// Encodes: `records u64 | 1,024 numbers u16`, little-endian.
     pub fn to_bytes(&self) -> Vec<u8> {
         [&self.records.to_le_bytes()[..], self.lanes.map(u16::to_le_bytes).as_flattened()].concat()
@@ -110,10 +123,9 @@ pub struct Sums {
 }
 
 impl Sums {
-    fn of(&mut self, key: &[u8]) -> &mut Sum {
-        let name = partition_of(key);
+    fn of(&mut self, name: &[u8]) -> &mut Sum {
         if !self.by_name.contains_key(name) {
-            self.insert(Bytes::copy_from_slice(name), Sum { records: 0, lanes: [0; LANES] });
+            self.insert(Bytes::copy_from_slice(name), Sum::EMPTY);
         }
         let (sum, hash) = self.by_name.get_mut(name).expect("just inserted");
         *hash = None;
@@ -122,16 +134,26 @@ impl Sums {
 
     /// Adds a record.
     pub fn add(&mut self, key: &[u8], digest: &Digest) {
-        let sum = self.of(key);
-        sum.records += 1;
-        for (lane, number) in sum.lanes.iter_mut().zip(&expand(digest)) {
-            *lane = lane.wrapping_add(u16::from_le_bytes(*number));
+        self.of(partition_of(key)).add(digest);
+    }
+
+    /// Adds many records of one partition, on several processors.
+    pub fn add_all(&mut self, name: &[u8], digests: &[Digest]) {
+        let of_part = |digests: &&[Digest]| {
+            let mut sum = Sum::EMPTY;
+            digests.iter().for_each(|digest| sum.add(digest));
+            sum
+        };
+        for part in map_in_parallel(&Vec::from_iter(digests.chunks(DIGESTS_PER_TURN)), THREADS_MAX, of_part) {
+            let sum = self.of(name);
+            sum.records += part.records;
+            sum.lanes.iter_mut().zip(part.lanes).for_each(|(lane, number)| *lane = lane.wrapping_add(number));
         }
     }
 
     /// Removes a record.
     pub fn remove(&mut self, key: &[u8], digest: &Digest) {
-        let sum = self.of(key);
+        let sum = self.of(partition_of(key));
         sum.records = sum.records.wrapping_sub(1);
         for (lane, number) in sum.lanes.iter_mut().zip(&expand(digest)) {
             *lane = lane.wrapping_sub(u16::from_le_bytes(*number));
@@ -166,7 +188,7 @@ impl Sums {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::record::Place;
+    use crate::state::record::Storage;
 
     fn inline(key: &[u8], mod_index: u64, value: &[u8]) -> Digest {
         digest(key, Entry { mod_index, value: Value::Inline(value) })
@@ -194,7 +216,7 @@ mod tests {
         for other in [inline(b"a", 7, b"bc"), inline(b"ab", 8, b"c"), inline(b"ab", 7, b"d")] {
             assert_ne!(base, other);
         }
-        let long = Value::Long { length: 600, hash: &[1; 32], place: Place::Absent };
+        let long = Value::Long { length: 600, hash: &[1; 32], place: Storage::Absent };
         assert_ne!(digest(b"ab", Entry { mod_index: 7, value: long }), inline(b"ab", 7, &[1; 32]));
     }
 

@@ -1,13 +1,16 @@
 //! Builds the tables of a new state from the records of a snapshot file, and verifies them.
 
-use super::hash::{self, SESSIONS};
+use super::hash::{self, Digest, SESSIONS};
 use super::meta::{Meta, Point};
-use super::record::{Entry, Place};
+use super::record::{Entry, Storage};
 use super::record_writer::RecordWriter;
 use super::runs::{Run, RunBuilder};
 use super::selection::Selection;
 use crate::limits::TABLE_BYTES;
 use crate::store::StoreError;
+
+/// Digests that are added up together.
+const DIGESTS_MAX: usize = 32 * 1024;
 
 /// Reason why records cannot be imported.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +29,9 @@ pub struct Importer {
     point: Point,
     selection: Selection,
     meta: Meta,
+    /// Digests that are not in the sums yet, and their partition.
+    digests: Vec<Digest>,
+    partition: Vec<u8>,
     last_key: Vec<u8>,
     writer: Option<RecordWriter>,
     builder: RunBuilder,
@@ -46,6 +52,8 @@ impl Importer {
             point,
             selection: writer.as_ref().map(|writer| writer.selection.clone()).unwrap_or_default(),
             meta: Meta::default(),
+            digests: Vec::new(),
+            partition: Vec::new(),
             last_key: Vec::new(),
             builder: RunBuilder::with_capacity(if writer.is_some() { TABLE_BYTES } else { 0 }),
             saved: Run::new(),
@@ -69,7 +77,7 @@ impl Importer {
             "a record from after its index"
         } else if !self.point.partitions.contains_key(hash::partition_of(key)) {
             "a record of a partition that it does not list"
-        } else if entry.place() == Some(Place::Absent) && !self.selection.leaves_out_value(key) {
+        } else if entry.place() == Some(Storage::Absent) && !self.selection.leaves_out_value(key) {
             "a record without its value"
         } else {
             key.clone_into(&mut self.last_key);
@@ -79,13 +87,24 @@ impl Importer {
     }
 
     fn store(&mut self, key: &[u8], entry: Entry<'_>) -> Result<(), StoreError> {
-        self.meta.add(key, entry);
+        let partition = hash::partition_of(key);
+        if self.digests.len() >= DIGESTS_MAX || partition != self.partition {
+            self.add_digests();
+            partition.clone_into(&mut self.partition);
+        }
+        self.digests.push(hash::digest(key, entry));
+        self.meta.count(key, entry);
         let Some(writer) = &mut self.writer else { return Ok(()) };
         self.builder.push(key, Some(writer.place(key, entry)?));
         if let Some(table) = self.builder.tables.pop() {
             self.saved.push(writer.save(&table)?);
         }
         Ok(())
+    }
+
+    fn add_digests(&mut self) {
+        self.meta.sums.add_all(&self.partition, &self.digests);
+        self.digests.clear();
     }
 
     /// Compares the hashes of the selected partitions with those of the point; with everything selected, its counts and
@@ -99,6 +118,7 @@ impl Importer {
         if self.selection.kept.is_none() && counts != expected {
             return Err(format!("records, bytes and sessions are {counts:?}, its header says {expected:?}"));
         }
+        self.add_digests();
         let found = self.meta.sums.partitions();
         let mut needed =
             self.point.partitions.iter().filter(|(name, _)| *name == SESSIONS || self.selection.verifies(name));

@@ -80,6 +80,11 @@ impl Meta {
     /// Counts and hashes a record.
     pub fn add(&mut self, key: &[u8], entry: Entry<'_>) {
         self.sums.add(key, &hash::digest(key, entry));
+        self.count(key, entry);
+    }
+
+    /// Only counts a record.
+    pub fn count(&mut self, key: &[u8], entry: Entry<'_>) {
         if key.starts_with(SESSION_PREFIX) {
             self.sessions += 1;
         } else {

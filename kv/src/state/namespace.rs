@@ -389,6 +389,13 @@ impl Namespace {
         [&self.prefix[..], relative].concat().into()
     }
 
+    /// The full keys of relative ones, in one allocation.
+    fn keys<'k>(&self, relative: impl Iterator<Item = &'k [u8]> + Clone) -> Vec<Bytes> {
+        let parts: Vec<&[u8]> = relative.clone().flat_map(|key| [&self.prefix[..], key]).collect();
+        let mut all = Bytes::from(parts.concat());
+        relative.map(|key| all.split_to(self.prefix.len() + key.len())).collect()
+    }
+
     /// The key of an internal record, or a prefix of such keys.
     pub fn internal(&self, kind: Kind, numbers: &[u64], rest: &[u8]) -> Bytes {
         let mut key = [INTERNAL, &[kind as u8], &self.prefix[SERVICE_PREFIX.len()..]].concat();

@@ -27,7 +27,7 @@ pub struct Location {
 
 /// The place of a long value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place<'a> {
+pub enum Storage<'a> {
     /// In a value file.
     File(Location),
     /// In memory.
@@ -48,7 +48,7 @@ pub enum Value<'a> {
         /// Its hash, with which every read is checked.
         hash: &'a ValueHash,
         /// Its place.
-        place: Place<'a>,
+        place: Storage<'a>,
     },
 }
 
@@ -69,7 +69,7 @@ impl<'a> Entry<'a> {
         } else {
             *hash = *blake3::hash(&record.value).as_bytes();
             let length = u32::try_from(record.value.len()).expect("values are bounded");
-            Value::Long { length, hash, place: Place::Memory(&record.value) }
+            Value::Long { length, hash, place: Storage::Memory(&record.value) }
         };
         Self { mod_index: record.mod_index, value }
     }
@@ -83,13 +83,13 @@ impl<'a> Entry<'a> {
     }
 
     /// The place of its value, if that is long.
-    pub fn place(&self) -> Option<Place<'a>> {
+    pub fn place(&self) -> Option<Storage<'a>> {
         if let Value::Long { place, .. } = self.value { Some(place) } else { None }
     }
 
     /// The same record, with a long value at another place.
     #[must_use]
-    pub fn moved_to(mut self, to: Place<'a>) -> Self {
+    pub fn moved_to(mut self, to: Storage<'a>) -> Self {
         if let Value::Long { place, .. } = &mut self.value {
             *place = to;
         }

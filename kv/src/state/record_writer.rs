@@ -17,7 +17,7 @@ use cinnabar_runtime::{fs, simulation};
 use super::damage::Damage;
 use super::hash::Sums;
 use super::meta::{Manifest, Meta};
-use super::record::{Entry, Location, Place, Record, Value};
+use super::record::{Entry, Location, Record, Storage, Value};
 use super::runs::{self, Layer, Merge, Run, RunBuilder};
 use super::selection::Selection;
 use super::sstable::{HashedKey, Table};
@@ -75,6 +75,9 @@ impl RecordWriter {
                     fs::remove_file(sstable_file::path(dir, number))?;
                 }
             }
+            for number in sstable_file::numbers_in(dir, ".sst.new")? {
+                fs::remove_file(sstable_file::path(dir, number).with_extension("sst.new"))?;
+            }
             appender = Some(Appender::open(dir, value_files)?);
         }
         Ok(Self {
@@ -106,9 +109,9 @@ impl RecordWriter {
     /// Puts a long value that is in memory where it belongs; returns the entry for a table.
     pub(super) fn place<'a>(&mut self, key: &[u8], entry: Entry<'a>) -> Result<Entry<'a>, StoreError> {
         Ok(match (entry.place(), &mut self.appender) {
-            (Some(Place::Memory(_)), _) if self.selection.leaves_out_value(key) => entry.moved_to(Place::Absent),
-            (Some(Place::Memory(value)), Some(appender)) => {
-                entry.moved_to(Place::File(appender.append(Item { key, value })?))
+            (Some(Storage::Memory(_)), _) if self.selection.leaves_out_value(key) => entry.moved_to(Storage::Absent),
+            (Some(Storage::Memory(value)), Some(appender)) => {
+                entry.moved_to(Storage::File(appender.append(Item { key, value })?))
             }
             _ => entry,
         })
@@ -118,7 +121,7 @@ impl RecordWriter {
     fn release(&mut self, key: &[u8]) -> Result<(), StoreError> {
         // If the table is damaged, the value counts as live from now on: that only wastes space.
         if let Ok(Some(entry)) = runs::get_in_layers(&self.layers, HashedKey::new(key))
-            && let Some((Place::File(at), appender)) = entry.place().zip(self.appender.as_mut())
+            && let Some((Storage::File(at), appender)) = entry.place().zip(self.appender.as_mut())
         {
             appender.release(at, item_bytes(key, entry.length()))?;
         }
@@ -153,7 +156,7 @@ impl RecordWriter {
                 && entry.has_long_value(copy)
             {
                 self.release(key)?;
-                run.push(key, Some(self.place(key, entry.moved_to(Place::Memory(copy)))?));
+                run.push(key, Some(self.place(key, entry.moved_to(Storage::Memory(copy)))?));
                 stored.push(key);
             }
         }
@@ -288,7 +291,7 @@ impl RecordWriter {
         let (mut rest, mut at, mut live) = (&step[..], from, BTreeMap::new());
         while let Some(item) = Item::parse(rest) {
             let Ok(entry) = runs::get_in_layers(&self.layers, HashedKey::new(item.key)) else { return Ok(false) };
-            if entry.and_then(|entry| entry.place()) == Some(Place::File(at)) {
+            if entry.and_then(|entry| entry.place()) == Some(Storage::File(at)) {
                 live.insert(step.slice_ref(item.key), step.slice_ref(item.value));
             }
             rest = &rest[item.bytes() as usize..];
@@ -318,7 +321,7 @@ impl RecordWriter {
                     return Ok(Some(key.to_vec()));
                 }
                 keys += 1;
-                if let Some(entry @ Entry { value: Value::Long { place: Place::File(at), length, .. }, .. }) = entry
+                if let Some(entry @ Entry { value: Value::Long { place: Storage::File(at), length, .. }, .. }) = entry
                     && at.file == file
                     && let Ok(value) = tables.value(key, entry)
                 {

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::damage::Damage;
-use super::record::{Place, Record, Value};
+use super::record::{Record, Storage, Value};
 use super::runs::Layer;
 use super::{State, sstable_file};
 use crate::limits::{DAMAGED_KEYS_MAX, REPAIR_RECORDS};
@@ -69,7 +69,7 @@ impl State {
                 next = Some(key.to_vec());
                 return Ok::<_, StoreError>(false);
             }
-            if let Some(Place::File(_)) = entry.place() {
+            if let Some(Storage::File(_)) = entry.place() {
                 let _ = snapshot.value(key, entry);
             }
             (records, bytes) = (records + 1, bytes + (key.len() + entry.length()) as u64);

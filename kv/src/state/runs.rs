@@ -26,8 +26,14 @@ pub fn size(run: &[Arc<Table>]) -> usize {
 /// Looks a key up in a run, as [`Table::get`] does.
 #[inline]
 pub fn get<'a>(run: &'a [Arc<Table>], key: HashedKey<'_>) -> Result<Option<Option<Entry<'a>>>, StoreError> {
-    let Some((_, before_last)) = run.split_last() else { return Ok(None) };
-    run[before_last.partition_point(|table| table.index.last_key[..] < *key.bytes)].get(key)
+    table_for(run, key.bytes).map_or(Ok(None), |table| table.get(key))
+}
+
+/// The only table of a run that can have this key.
+#[inline]
+pub fn table_for<'a>(run: &'a [Arc<Table>], key: &[u8]) -> Option<&'a Table> {
+    let (_, before_last) = run.split_last()?;
+    Some(&run[before_last.partition_point(|table| table.index.last_key[..] < *key)])
 }
 
 /// Size at which a table is closed, in bytes.
@@ -69,10 +75,18 @@ impl Layer {
     /// Looks a key up, as [`Table::get`] does.
     #[inline]
     pub fn get(&self, key: HashedKey<'_>) -> Result<Option<Option<Entry<'_>>>, StoreError> {
-        if self.inputs.is_empty() || *key.bytes < self.from[..] {
-            return get(&self.run, key);
+        for run in self.runs_for(key.bytes) {
+            if let found @ Some(_) = get(run, key)? {
+                return Ok(found);
+            }
         }
-        self.inputs.iter().find_map(|run| get(run, key).transpose()).transpose()
+        Ok(None)
+    }
+
+    /// The runs that count for this key, the newest first.
+    #[inline]
+    pub fn runs_for(&self, key: &[u8]) -> &[Run] {
+        if self.inputs.is_empty() || *key < self.from[..] { std::slice::from_ref(&self.run) } else { &self.inputs }
     }
 
     /// Merges the keys of one more table. In the oldest layer, deletions have nothing to hide, and are dropped.
@@ -81,10 +95,13 @@ impl Layer {
         let mut builder = Builder::with_capacity(self.inputs.iter().map(|run| size(run)).sum());
         let mut merge = Merge::new(self.inputs.iter().map(|run| (&run[..], &self.from[..])))?;
         let full = table_bytes();
+        let mut keys = 0;
         let from = loop {
+            keys += 1;
             match merge.next()? {
                 None => break None,
-                Some((key, _)) if builder.bytes() >= full => break Some(key.to_vec()),
+                // Dropped deletions fill no table.
+                Some((key, _)) if builder.bytes() >= full || keys > full / 8 => break Some(key.to_vec()),
                 Some((_, None)) if is_oldest => {}
                 Some((key, entry)) => builder.push(key, entry),
             }
@@ -120,13 +137,13 @@ pub fn sources<'a: 'b, 'b>(layers: &'a [Layer], from: &'b [u8]) -> impl Iterator
 
 /// Number of the newest runs that are due for a merge, or 0. `sizes` are their bytes, the newest first.
 ///
-/// Under load, about four runs of one size become one, so a record is rewritten once for each factor of four in the
+/// Under load, about six runs of one size become one, so a record is rewritten once for each factor of six in the
 /// size of the store. Without load, a run stays apart only if it has four times the size of all newer ones: a lookup
 /// then visits few runs.
 pub fn due(sizes: impl Iterator<Item = usize>, is_calm: bool) -> usize {
     let (mut newer, mut due) = (0, 0);
     for (n, size) in sizes.enumerate() {
-        if n > 0 && if is_calm { size <= 4 * newer } else { 5 * size <= 2 * newer } {
+        if n > 0 && if is_calm { size <= 4 * newer } else { 9 * size <= 2 * newer } {
             due = n + 1;
         }
         newer += size;

@@ -10,6 +10,7 @@ use super::record::Entry;
 use super::runs::{self, Merge, Run};
 use super::sstable::HashedKey;
 use super::stored::Tables;
+use crate::limits::PREFETCHED_KEYS;
 use crate::store::StoreError;
 
 /// The state after one entry. Its reads may wait for the disk, and fail with [`StoreError::Damaged`].
@@ -52,6 +53,19 @@ impl Snapshot {
             }
         }
         runs::get_in_layers(&self.tables.layers, key)
+    }
+
+    /// Prepares lookups of a few keys. A lookup waits for the memory twice, for a bucket and for a block; here all keys
+    /// wait together.
+    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        let mut buckets = Vec::with_capacity(PREFETCHED_KEYS * self.tables.layers.len());
+        for key in keys.map(HashedKey::new) {
+            let runs = self.tables.layers.iter().flat_map(|layer| layer.runs_for(key.bytes));
+            for table in runs.filter_map(|run| runs::table_for(run, key.bytes)) {
+                buckets.push((table, table.prefetch_bucket(key), key));
+            }
+        }
+        buckets.into_iter().for_each(|(table, bucket, key)| table.prefetch_block(bucket, key));
     }
 
     /// All stored keys from `from` on, with the deletions that still hide something.

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::damage::Damage;
-use super::record::{Entry, Location, Place, Value};
+use super::record::{Entry, Location, Storage, Value};
 use super::varint;
 use crate::limits::{BLOCK_BYTES, FENCE_BYTES, INLINE_BYTES_MAX, STORED_KEY_BYTES_MAX, TABLE_BYTES};
 use crate::store::StoreError;
@@ -21,6 +21,8 @@ use crate::store::StoreError;
 /// `checksum u32 | length u16`.
 const BLOCK_HEADER_BYTES: usize = 6;
 const BLOCK_BYTES_MAX: usize = BLOCK_BYTES + STORED_KEY_BYTES_MAX + INLINE_BYTES_MAX + 64;
+/// Bytes of most blocks.
+const PREFETCHED_BYTES: usize = BLOCK_BYTES + 64;
 /// Blocks begin at multiples of this, so that a slot needs fewer bits for their offset.
 const BLOCK_ALIGNMENT: usize = 8;
 /// A checksum and 15 slots.
@@ -61,10 +63,28 @@ fn fingerprint(hash: u64) -> u32 {
     (hash as u32 & FINGERPRINT_MASK).max(1)
 }
 
+fn first_bucket(hash: u64, buckets: usize) -> usize {
+    (((hash >> 32) * buckets as u64) >> 32) as usize
+}
+
 /// The buckets that a key may be in.
 fn probes(hash: u64, buckets: usize) -> impl Iterator<Item = usize> {
-    let first = (((hash >> 32) * buckets as u64) >> 32) as usize;
-    (first..buckets).chain(0..first).take(PROBES)
+    let first = first_bucket(hash, buckets);
+    (first..first + PROBES.min(buckets)).map(move |bucket| if bucket < buckets { bucket } else { bucket - buckets })
+}
+
+/// Offsets of the blocks that a bucket names for a key's fingerprint.
+#[inline]
+fn blocks_in(bucket: &[u8; BUCKET_BYTES], hash: u64) -> impl Iterator<Item = usize> {
+    let (slots, wanted) = (bucket.as_chunks::<4>().0, fingerprint(hash));
+    // Without branches; the first word is the checksum.
+    let is_wanted = |n: usize| u32::from(u32::from_le_bytes(slots[n]) & FINGERPRINT_MASK == wanted) << n;
+    let mut matches = (0..BUCKET_BYTES / 4).fold(0, |matches, n| matches | is_wanted(n)) & !1;
+    std::iter::from_fn(move || {
+        let slot = slots.get(matches.trailing_zeros() as usize)?;
+        matches &= matches - 1;
+        Some((u32::from_le_bytes(*slot) >> FINGERPRINT_BITS) as usize * BLOCK_ALIGNMENT)
+    })
 }
 
 /// Includes the offset: bytes that were written to the wrong place are damage, too.
@@ -208,13 +228,30 @@ impl Table {
         Ok((entries, (offset + BLOCK_HEADER_BYTES + entries.len()).next_multiple_of(BLOCK_ALIGNMENT)))
     }
 
-    fn slots(&self, bucket: usize) -> Result<&[[u8; 4]], StoreError> {
-        let offset = (self.index.blocks_end as usize).next_multiple_of(BUCKET_BYTES) + bucket * BUCKET_BYTES;
-        let checked = || {
-            let (expected, slots) = self.readable(offset, BUCKET_BYTES)?.first_chunk::<BUCKET_BYTES>()?.split_at(4);
-            (checksum(offset, slots) == expected).then_some(slots.as_chunks().0)
-        };
-        checked().ok_or_else(|| self.damaged(offset))
+    fn offset_of(&self, bucket: usize) -> usize {
+        (self.index.blocks_end as usize).next_multiple_of(BUCKET_BYTES) + bucket * BUCKET_BYTES
+    }
+
+    #[inline]
+    fn bucket(&self, bucket: usize) -> Result<&[u8; BUCKET_BYTES], StoreError> {
+        let offset = self.offset_of(bucket);
+        let bytes = self.readable(offset, BUCKET_BYTES).and_then(<[u8]>::first_chunk::<BUCKET_BYTES>);
+        bytes.filter(|bytes| checksum(offset, &bytes[4..]) == bytes[..4]).ok_or_else(|| self.damaged(offset))
+    }
+
+    /// Begins to load the bucket of a key into the processor's cache; returns its offset.
+    pub fn prefetch_bucket(&self, key: HashedKey<'_>) -> usize {
+        let offset = self.offset_of(first_bucket(key.hash, self.index.buckets as usize));
+        self.bytes.prefetch(offset..offset + BUCKET_BYTES);
+        offset
+    }
+
+    /// The same for the block that this bucket names for the key. Nothing is checked, because nothing is returned.
+    pub fn prefetch_block(&self, bucket: usize, key: HashedKey<'_>) {
+        let bucket = self.readable(bucket, BUCKET_BYTES).and_then(<[u8]>::first_chunk);
+        if let Some(block) = bucket.and_then(|bucket| blocks_in(bucket, key.hash).next()) {
+            self.bytes.prefetch(block..block + PREFETCHED_BYTES);
+        }
     }
 
     #[inline(always)]
@@ -237,9 +274,9 @@ impl Table {
         let mut number = || u32::try_from(varint::take(rest)?).ok();
         let length = number()?;
         let place = match kind {
-            IN_FILE => Place::File(Location { file: number()?, offset: number()? }),
-            IN_MEMORY => Place::Memory(self.values.get(number()? as usize)?),
-            _ => Place::Absent,
+            IN_FILE => Storage::File(Location { file: number()?, offset: number()? }),
+            IN_MEMORY => Storage::Memory(self.values.get(number()? as usize)?),
+            _ => Storage::Absent,
         };
         Some(Value::Long { length, hash, place })
     }
@@ -249,18 +286,15 @@ impl Table {
     /// # Errors
     /// [`StoreError::Damaged`].
     pub fn get(&self, key: HashedKey<'_>) -> Result<Option<Option<Entry<'_>>>, StoreError> {
-        let wanted = fingerprint(key.hash);
         for bucket in probes(key.hash, self.index.buckets as usize) {
-            let slots = self.slots(bucket)?;
-            for slot in slots.iter().map(|slot| u32::from_le_bytes(*slot)) {
-                if slot & FINGERPRINT_MASK == wanted
-                    && let found @ Some(_) =
-                        self.get_in((slot >> FINGERPRINT_BITS) as usize * BLOCK_ALIGNMENT, key.bytes)?
-                {
+            let bucket = self.bucket(bucket)?;
+            for block in blocks_in(bucket, key.hash) {
+                self.bytes.prefetch(block..block + PREFETCHED_BYTES);
+                if let found @ Some(_) = self.get_in(block, key.bytes)? {
                     return Ok(found);
                 }
             }
-            if slots.last() == Some(&[0; 4]) {
+            if bucket.ends_with(&[0; 4]) {
                 return Ok(None);
             }
         }
@@ -392,9 +426,9 @@ impl Builder {
         let kind = match entry.map(|entry| entry.value) {
             None => DELETED,
             Some(Value::Inline(value)) => INLINE + value.len() as u64,
-            Some(Value::Long { place: Place::File(_), .. }) => IN_FILE,
-            Some(Value::Long { place: Place::Memory(_), .. }) => IN_MEMORY,
-            Some(Value::Long { place: Place::Absent, .. }) => ABSENT,
+            Some(Value::Long { place: Storage::File(_), .. }) => IN_FILE,
+            Some(Value::Long { place: Storage::Memory(_), .. }) => IN_MEMORY,
+            Some(Value::Long { place: Storage::Absent, .. }) => ABSENT,
         };
         varint::put(bytes, [shared as u64, (key.len() - shared) as u64, kind]);
         bytes.extend_from_slice(&key[shared..]);
@@ -459,12 +493,12 @@ fn put_value(bytes: &mut Vec<u8>, values: &mut Vec<Bytes>, value: Value<'_>) {
             bytes.extend_from_slice(hash);
             varint::put(bytes, [length.into()]);
             match place {
-                Place::File(at) => varint::put(bytes, [at.file.into(), at.offset.into()]),
-                Place::Memory(value) => {
+                Storage::File(at) => varint::put(bytes, [at.file.into(), at.offset.into()]),
+                Storage::Memory(value) => {
                     varint::put(bytes, [values.len() as u64]);
                     values.push(value.clone());
                 }
-                Place::Absent => {}
+                Storage::Absent => {}
             }
         }
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::damage::Damage;
-use super::record::{Entry, Location, Place, Record, Value};
+use super::record::{Entry, Location, Record, Storage, Value};
 use super::runs::{self, Layer, Merge};
 use super::sstable::HashedKey;
 use super::values::{ValueFiles, item_bytes};
@@ -30,12 +30,12 @@ impl Tables {
     pub fn value(&self, key: &[u8], entry: Entry<'_>) -> Result<Bytes, StoreError> {
         let (at, length) = match entry.value {
             Value::Inline(value) => return Ok(Bytes::copy_from_slice(value)),
-            Value::Long { place: Place::Memory(value), .. } => return Ok(value.clone()),
-            Value::Long { place: Place::Absent, hash, length } => {
+            Value::Long { place: Storage::Memory(value), .. } => return Ok(value.clone()),
+            Value::Long { place: Storage::Absent, hash, length } => {
                 let absent = Absent { key: Bytes::copy_from_slice(key), hash: *hash, length: length as usize };
                 return Err(StoreError::Absent(Box::new(absent)));
             }
-            Value::Long { place: Place::File(at), length, .. } => (at, length),
+            Value::Long { place: Storage::File(at), length, .. } => (at, length),
         };
         let read = || {
             let found =

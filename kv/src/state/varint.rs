@@ -13,9 +13,13 @@ pub fn put<const N: usize>(out: &mut Vec<u8>, numbers: [u64; N]) {
 }
 
 /// Takes a number from the start of the bytes; none if they end before it does.
-#[inline]
+#[inline(always)]
 pub fn take(rest: &mut &[u8]) -> Option<u64> {
-    let (mut number, mut shift) = (0, 0);
+    let first = *rest.split_off_first()?;
+    if first < 0x80 {
+        return Some(first.into());
+    }
+    let (mut number, mut shift) = (u64::from(first & 0x7f), 7);
     loop {
         let byte = *rest.split_off_first()?;
         number |= u64::from(byte & 0x7f).checked_shl(shift)?;

@@ -81,9 +81,12 @@ impl<S: Source> Connection<S> {
     /// Answers the complete commands in the buffer.
     async fn answer(&mut self) -> io::Result<Stop> {
         let Self { input, parser, responder } = self;
-        let mut at = 0;
+        let (mut at, mut prefetched) = (0, 0);
         let stop = loop {
             let rest = &input[at..];
+            if at > 0 && at >= prefetched && !rest.is_empty() {
+                prefetched = at + responder.session.prefetch(rest);
+            }
             match parser.next(rest) {
                 Ok(None) => break Stop::Input,
                 Ok(Some(used)) => at += used,

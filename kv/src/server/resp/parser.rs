@@ -129,6 +129,11 @@ impl Parser {
         Args { bytes: &input[..self.at], spans: &self.spans }
     }
 
+    /// As [`Args::get`] for the command that was found, but independent of the parser.
+    pub fn arg<'a>(&self, input: &'a [u8], n: usize) -> Option<&'a [u8]> {
+        self.spans.get(n).map(|span| &input[span.from as usize..span.to as usize])
+    }
+
     fn array(&mut self, input: &[u8]) -> Result<Option<usize>, ProtocolError> {
         let mut missing = match self.missing {
             Some(missing) => missing,

@@ -19,12 +19,13 @@ use super::failure::{Failure, Quoted, Unknown};
 use super::glob::Glob;
 use super::limits::{AT_LEAST_WAIT_MS, PATTERN_BYTES_MAX, READ_SAMPLE_INTERVAL, SCAN_KEYS_DEFAULT, SCAN_KEYS_MAX};
 use super::notices::{Change, Inbox, Notice};
-use super::parser::Args;
+use super::parser::{Args, Parser};
 use super::reply::{Reply, Version};
 use super::subscriptions::Subscriptions;
 use super::tracking::{Tracking, invalidate};
 use super::transaction::Transaction;
 use super::{Endpoint, Keys, Source, Summary};
+use crate::limits::PREFETCHED_KEYS;
 use crate::state::{Read, Record};
 
 /// Next step after a command.
@@ -248,6 +249,20 @@ impl<S: Source> Session<S> {
             }
         }
         Ok(Flow::Next)
+    }
+
+    /// Prepares the reads of the next commands of a pipeline; returns the bytes of these commands.
+    pub(super) fn prefetch(&self, input: &[u8]) -> usize {
+        let input = &input[..input.len().min(PREFETCHED_KEYS * KEY_BYTES_MAX)];
+        let (mut parser, mut at, mut keys) = (Parser::default(), 0, Vec::with_capacity(PREFETCHED_KEYS));
+        while keys.len() < PREFETCHED_KEYS
+            && let Ok(Some(used)) = parser.next(&input[at..])
+        {
+            keys.extend(parser.arg(&input[at..], 1).filter(|key| can_exist(key)));
+            at += used;
+        }
+        self.source.prefetch(&keys);
+        at
     }
 
     /// Ends a command or a transaction, after its answer.

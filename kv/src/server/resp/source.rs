@@ -121,6 +121,10 @@ impl Source for LocalSource {
         Ok(self.local.view().check_kept(key)?)
     }
 
+    fn prefetch(&self, keys: &[&[u8]]) {
+        self.local.state().tip().prefetch(keys.iter().copied());
+    }
+
     fn applied(&self) -> Result<u64, ReadError> {
         self.local.check_serving().map(|()| self.local.applied_index())
     }

@@ -15,6 +15,7 @@ use super::{
     Aborted, Blob, Cause, Change, Counts, End, KEYS_INLINE_BYTES_MAX, Kind, LAST_REMOVED, Mark, Namespace, Namespaces,
     PART_BYTES, Publish, Rollout, Status, Usage, VALUE_INLINE_BYTES_MAX, Version, encode, encode_keys,
 };
+use crate::limits::PREFETCHED_KEYS;
 use crate::state::Selection;
 use crate::store::StoreError;
 
@@ -25,6 +26,8 @@ const ABORTED_MAX: usize = 16;
 
 /// The stored records, as the entries so far have left them.
 pub trait Stored {
+    /// Announces that these keys are read next.
+    fn prefetch(&mut self, keys: &[Bytes]);
     fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, StoreError>;
     fn set(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), StoreError>;
     /// As `set`, for a key that has no record.
@@ -100,10 +103,10 @@ struct Entry<'a, S> {
     author: Identity,
 }
 
-/// Edits that have an effect, each with the versions that it replaces.
+/// Edits that have an effect, each with its full key and the versions that it replaces.
 #[derive(Default)]
 struct Prepared {
-    edits: Vec<(Edit, Versions)>,
+    edits: Vec<(Edit, Bytes, Versions)>,
     counts: Counts,
     usage: Usage,
     loaded: Usage,
@@ -315,7 +318,11 @@ impl<S: Stored> Entry<'_, S> {
     }
 
     fn versions(&mut self, key: &[u8]) -> Result<Versions, StoreError> {
-        let newest = self.version(&self.space.key(key))?;
+        self.versions_under(&self.space.key(key), key)
+    }
+
+    fn versions_under(&mut self, full: &Bytes, key: &[u8]) -> Result<Versions, StoreError> {
+        let newest = self.version(full)?;
         let committed = match &newest {
             Some(newest) if !self.space.is_committed(newest) => self.older(key, newest.previous)?,
             newest => newest.clone(),
@@ -329,9 +336,13 @@ impl<S: Stored> Entry<'_, S> {
         edits.sort_by(|one, other| one.key.cmp(&other.key));
         edits.dedup_by(|earlier, later| earlier.key == later.key);
         let mut prepared = Prepared { usage, edits: Vec::with_capacity(edits.len()), ..Prepared::default() };
-        for edit in edits {
+        let full_keys = self.space.keys(edits.iter().map(|edit| &edit.key[..]));
+        for (n, (edit, full)) in edits.into_iter().zip(&full_keys).enumerate() {
+            if n.is_multiple_of(PREFETCHED_KEYS) && full_keys.len() > 1 {
+                self.stored.prefetch(&full_keys[n..full_keys.len().min(n + PREFETCHED_KEYS)]);
+            }
             let key = &edit.key;
-            let versions = self.versions(key)?;
+            let versions = self.versions_under(full, key)?;
             if versions.newest.as_ref().is_some_and(|newest| self.space.open_with(newest).is_some()) {
                 return Err(Rejection::DuplicateKey.into());
             }
@@ -352,7 +363,7 @@ impl<S: Stored> Entry<'_, S> {
             // The history keeps the old value or, if a publish is aborted, the new one.
             let kept = if self.space.status.open.is_some() { old.max(new) } else { old };
             *history_bytes += OVERHEAD_BYTES + key.len() as u64 + kept.unwrap_or(0);
-            prepared.edits.push((edit, versions));
+            prepared.edits.push((edit, full.clone(), versions));
         }
         Ok(prepared)
     }
@@ -361,7 +372,7 @@ impl<S: Stored> Entry<'_, S> {
     fn store(&mut self, prepared: Prepared, cause: Cause) -> Result<(), StoreError> {
         let (written, publish) = (self.now.index, if let Cause::Load(publish) = cause { publish } else { 0 });
         let mut keys = Vec::with_capacity(prepared.edits.len());
-        for (Edit { key, value, expires_ms }, Versions { newest, committed }) in prepared.edits {
+        for (Edit { key, value, expires_ms }, full, Versions { newest, committed }) in prepared.edits {
             if let Some(newest) = newest {
                 self.stored.create(self.space.internal(Kind::History, &[newest.written], &key), newest.encode());
             }
@@ -372,7 +383,7 @@ impl<S: Stored> Entry<'_, S> {
             let value = value.map(|value| self.blob(&key, value, VALUE_INLINE_BYTES_MAX));
             let previous = committed.map_or(0, |version| version.written);
             let version = Version { written, publish, previous, expires_ms, value };
-            self.stored.set(self.space.key(&key), Some(version.encode()))?;
+            self.stored.set(full, Some(version.encode()))?;
             keys.push(key);
         }
         if !keys.is_empty() {
