@@ -25,11 +25,11 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::limits::{
-    CALLER_FETCHES_MAX, FETCH_ANSWER_MS_MAX, FETCHES_MAX, HINTS_MAX, MISS_MS_MAX, PEER_AVOIDED_MS, PEER_SKIPPED_MS,
-    PEERS_LISTED_MS, REQUEST_FETCHES_MAX, STORED_KEY_BYTES_MAX,
+    CALLER_FETCHES_MAX, FETCH_ANSWER_MS_MAX, FETCH_BEHIND_MS_MAX, FETCHES_MAX, HINTS_MAX, MISS_MS_MAX, PEER_AVOIDED_MS,
+    PEER_SKIPPED_MS, PEERS_LISTED_MS, REQUEST_FETCHES_MAX, STORED_KEY_BYTES_MAX,
 };
 use crate::log::LogEntry;
-use crate::metrics::Metrics;
+use crate::metrics::{Metrics, count_limited};
 use crate::namespaces::{Collector, MissError};
 use crate::state::namespace::PART_BYTES;
 use crate::state::{Selection, State, ValueHash};
@@ -147,7 +147,7 @@ impl Fetcher {
         self.cache.note_miss(&absent.hash);
         let deadline = Instant::now() + Duration::from_millis(MISS_MS_MAX);
         // Before the fetch is joined: another caller must not wait behind this caller's queue.
-        let _turn = timeout_at(deadline, turns.acquire()).await.map_err(|_| self.count(MissError::Busy))?;
+        let _turn = timeout_at(deadline, turns.acquire()).await.map_err(|_| self.limited())?;
         let value = self.fetch(&absent, true, deadline).await?;
         collector.add(&absent.key, value);
         Ok(())
@@ -157,7 +157,7 @@ impl Fetcher {
         let flight = shared(&self.flights, absent.hash, Flight::new);
         let result = timeout_at(deadline, flight.get_or_init(|| self.ask_peers(absent, is_miss))).await;
         let is_full = self.turns.available_permits() == 0;
-        result.map_err(|_| self.count(if is_full { MissError::Busy } else { MissError::Unreachable }))?.clone()
+        result.map_err(|_| if is_full { self.limited() } else { self.count(MissError::Unreachable) })?.clone()
     }
 
     async fn ask_peers(&self, absent: &Absent, is_miss: bool) -> Result<Bytes, MissError> {
@@ -172,6 +172,7 @@ impl Fetcher {
                 continue;
             }
             let wanted = ReadRecordRequest { key: absent.key.clone(), at_least: key.written, is_miss };
+            let asked = Instant::now();
             match request(channel, absent, wanted).await {
                 Ok(value) => {
                     self.set_failure(&address, None);
@@ -182,7 +183,9 @@ impl Fetcher {
                 }
                 Err((error, problem)) => {
                     worst = worst.max(Some(self.count(error)));
-                    if matches!(error, MissError::Unreachable | MissError::Wrong | MissError::Behind)
+                    // Peers that refuse slowly would use up the time of every miss.
+                    let is_slow = asked.elapsed() > Duration::from_millis(FETCH_BEHIND_MS_MAX);
+                    if (is_slow || matches!(error, MissError::Unreachable | MissError::Wrong | MissError::Behind))
                         && self.set_failure(&address, Some((Instant::now(), error))) != Some(error)
                     {
                         tracing::warn!(peer = %address, reason = error.reason(), %problem, "cannot fetch a value");
@@ -196,6 +199,12 @@ impl Fetcher {
     fn count(&self, error: MissError) -> MissError {
         self.metrics.fetch_failed(error.reason());
         error
+    }
+
+    /// Counts a miss that has waited in vain under a limit of this node.
+    fn limited(&self) -> MissError {
+        count_limited("fetches");
+        self.count(MissError::Busy)
     }
 
     /// Replaces the last failure of a peer; returns the kind of the one before.

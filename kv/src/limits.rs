@@ -55,6 +55,8 @@ pub const RUN_BYTES_MIN: usize = 8 * 1024;
 pub const PREFETCHED_KEYS: usize = 32;
 /// Runs on disk above which flushes wait for merges.
 pub const RUNS_MAX: usize = 48;
+/// Tables on disk at which namespaces get no more values. The manifest has room for at least a quarter more.
+pub const TABLES_MAX: usize = 8192;
 /// Bytes that may be written in a second while runs are merged for the sake of readers.
 pub const CALM_BYTES_MAX: u64 = 128 * 1024;
 /// Smallest size at which a value file is closed and the next one begins, in bytes.
@@ -131,7 +133,7 @@ pub const REQUEST_FETCHES_MAX: usize = 8;
 pub const RECORD_READS: MemberLimits = MemberLimits { others_max: 8192, core_max: 512, per_caller_max: 128 };
 /// Time for which a peer that was unreachable or sent wrong bytes is not asked, in milliseconds.
 pub const PEER_SKIPPED_MS: u64 = 1_000;
-/// Time for which such a peer, or one that was behind, is asked last, in milliseconds.
+/// Time for which such a peer, or one that was behind or slow to refuse, is asked last, in milliseconds.
 pub const PEER_AVOIDED_MS: u64 = 30_000;
 /// Time after which the list of peers is made again, in milliseconds.
 pub const PEERS_LISTED_MS: u64 = 5_000;

@@ -20,6 +20,7 @@ const LIMITS: &[&str] = &[
     "downstreams",
     "snapshots",
     "record_reads",
+    "fetches",
 ];
 
 /// Every metric of the store.

@@ -322,6 +322,11 @@ impl State {
         self.tip().memory_bytes()
     }
 
+    /// Number of tables on disk.
+    pub fn table_count(&self) -> usize {
+        self.tip().tables.layers.iter().map(|layer| layer.tables().count()).sum()
+    }
+
     /// Number of sorted runs on disk; a read of a missing key searches each.
     pub fn runs(&self) -> usize {
         runs::sources(&self.tip().tables.layers, b"").count()

@@ -469,15 +469,15 @@ fn readers_do_not_wait_for_a_writer() {
 fn names_that_visitors_make_up_cost_no_read_of_the_store() {
     let (mut world, _) = served();
     let record_index = world.store.record_index(None);
-    let before = world.store.local.state().cache_misses();
-    for n in 0..100 {
-        assert_eq!(usable(&record_index, &format!("n{n}.nobody.example")), Err(Unusable::Unknown));
-    }
-    assert_eq!(world.store.local.state().cache_misses(), before);
-    // A record that arrived a moment ago is found, although the record index has not applied its entry yet.
     let policy = world.policy("country: FR");
     record_index.catch_up();
+    let before = world.store.index();
     world.serve(&world.cert("c.example", 3, &policy));
+    // A record index that counts as current does not know this name; a read of the store would find it.
+    record_index.change(|inner| inner.followed = world.store.index());
+    assert_eq!(usable(&record_index, "c.example"), Err(Unusable::Unknown));
+    // A record that arrived a moment ago is found, although the record index has not applied its entry yet.
+    record_index.change(|inner| inner.followed = before);
     usable(&record_index, "c.example").unwrap();
     record_index.catch_up();
     usable(&record_index, "c.example").unwrap();

@@ -226,7 +226,12 @@ impl Kv for KvService {
         let (found, view) = if namespace::split(&request.key).is_some() && request.key.len() <= KEY_BYTES_MAX {
             core.local.check_serving()?;
             match view.get(&request.key, at) {
-                Err(error) if error.is_absent() => Box::pin(core.local.get_or_fetch(&request.key, at, &caller)).await?,
+                Err(error) if error.is_absent() => {
+                    let fetched = Box::pin(core.local.get_or_fetch(&request.key, at, &caller)).await?;
+                    // The version may be newer than the first check.
+                    check(request.at_least).await?;
+                    fetched
+                }
                 found => (found?, view),
             }
         } else {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use cinnabar_kv_api::limits::MESSAGE_BYTES_MAX;
-use cinnabar_kv_api::namespace::NamespaceCommand;
+use cinnabar_kv_api::namespace::{Action, NamespaceCommand};
 use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::{Command, NodeId, Write, proto};
 use cinnabar_runtime::{Identity, Role};
@@ -17,7 +17,7 @@ use tonic::{Response, Status};
 use super::unassigned;
 use crate::disk::DiskFull;
 use crate::gate::Refusal;
-use crate::limits::RAFT_MESSAGE_BYTES_MAX;
+use crate::limits::{RAFT_MESSAGE_BYTES_MAX, TABLES_MAX};
 use crate::node::Node;
 use crate::raft::proto::Body;
 use crate::raft::proto::raft_client::RaftClient;
@@ -79,6 +79,8 @@ pub async fn command_as(
     mut command: NamespaceCommand,
 ) -> Result<Outcome, Status> {
     command.check().map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let tables = node.core().map_or(0, |core| core.local.state().table_count());
+    check_growth(&command.action, tables).inspect_err(|status| node.metrics.refusal(status.message()))?;
     if let Some(session) = &mut command.session {
         session.client = session_of(&command.author, &session.client);
     }
@@ -88,6 +90,18 @@ pub async fn command_as(
         result => result,
     };
     result.inspect_err(|status| node.metrics.refusal(status.message()))
+}
+
+/// Refuses new values while the state has [`TABLES_MAX`] tables. Deletions and all other commands continue.
+fn check_growth(action: &Action, tables: usize) -> Result<(), Status> {
+    let (Action::Write { edits, .. } | Action::Load { edits, .. }) = action else { return Ok(()) };
+    if tables < TABLES_MAX || edits.iter().all(|edit| edit.value.is_none()) {
+        return Ok(());
+    }
+    Err(Status::out_of_range(format!(
+        "quota-exceeded: the store has {tables} table files, and takes new values only below {TABLES_MAX}: delete \
+         records, or remove a namespace"
+    )))
 }
 
 async fn commit(node: &Arc<Node>, voter: &Arc<Voter>, caller: &Identity, command: Command) -> Result<Outcome, Status> {
@@ -220,5 +234,25 @@ pub fn passed_on(status: Status) -> Status {
     match status.code() {
         tonic::Code::PermissionDenied => Status::unavailable(format!("ask another voter: {}", status.message())),
         _ => status,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use cinnabar_kv_api::namespace::Edit;
+
+    use super::*;
+
+    #[test]
+    fn a_store_with_too_many_tables_can_only_shrink() {
+        let write = |value: Option<Bytes>| {
+            let edits = vec![Edit { key: Bytes::from_static(b"k"), value, expires_ms: 0 }];
+            Action::Write { conditions: Vec::new(), edits }
+        };
+        check_growth(&write(Some(Bytes::new())), TABLES_MAX - 1).unwrap();
+        let refused = check_growth(&write(Some(Bytes::new())), TABLES_MAX).unwrap_err();
+        assert!(refused.message().starts_with("quota-exceeded: "), "{refused}");
+        check_growth(&write(None), TABLES_MAX).unwrap();
+        check_growth(&Action::Remove, TABLES_MAX).unwrap();
     }
 }

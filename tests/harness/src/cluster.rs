@@ -474,8 +474,13 @@ impl Cluster {
         let same = poll(SAME_MAX, || {
             said =
                 self.nodes.keys().map(|name| (name.clone(), self.status(name).map(|status| point(&status)))).collect();
-            let first = said[0].1.as_ref().ok()?.clone();
-            said.iter().all(|(_, point)| point.as_ref() == Ok(&first)).then(|| first.0.as_u64())?
+            let points: Vec<&(Json, Json, Json)> =
+                said.iter().map(|(_, point)| point.as_ref().ok()).collect::<Option<_>>()?;
+            // A node that omits namespaces reports no state hash.
+            let hashes: Vec<&Json> = points.iter().map(|one| &one.1).filter(|hash| hash.as_str() != Some("")).collect();
+            let (index, _, head) = points[0];
+            let has_same_log = points.iter().all(|one| one.0 == *index && one.2 == *head);
+            (has_same_log && hashes.iter().all(|hash| *hash == hashes[0])).then(|| index.as_u64())?
         });
         same.unwrap_or_else(|| panic!("the nodes differ after {SAME_MAX:?}: {said:#?}"))
     }
