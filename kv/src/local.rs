@@ -375,11 +375,8 @@ impl Local {
     }
 
     /// Accepts entries again after an error of [`Local::apply`] that was no failed write.
-    ///
-    /// # Errors
-    /// Errors of the store; the process must then end.
-    pub fn rewind(&self) -> Result<(), StoreError> {
-        self.writer.lock().rewind()
+    pub fn rewind(&self) {
+        self.writer.lock().rewind();
     }
 
     fn publish(&self, writer: &StateWriter, changes: Vec<crate::state::Changes>) {

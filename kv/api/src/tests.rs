@@ -344,7 +344,7 @@ fn frames_hold_their_bounds_at_the_limit_and_not_beyond() {
         assert_eq!(SignedCheckpoint::decode(&checkpoint.encode()).is_ok(), expected);
         assert_eq!(fits(Frame { checkpoint, ..frame(Vec::new()) }), expected);
     }
-    for body in [Bytes::new(), vec![0; 513].into()] {
+    for body in [Bytes::new(), vec![0; 1025].into()] {
         let checkpoint = SignedCheckpoint { body, ..signed() };
         assert!(SignedCheckpoint::decode(&checkpoint.encode()).is_err());
         assert!(!fits(Frame { checkpoint, ..frame(Vec::new()) }));

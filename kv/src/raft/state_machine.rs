@@ -151,7 +151,7 @@ impl StateMachine {
                         tracing::error!(%error, "this voter applies no entries until a record is repaired");
                     }
                     self.local.set_stale(true);
-                    self.local.rewind()?;
+                    self.local.rewind();
                 }
                 result => {
                     if has_waited {

@@ -209,7 +209,7 @@ impl StateWriter {
             }
             self.tip.meta.applied = entry.point;
         }
-        for (key, record) in self.tip.sessions.settle() {
+        for (key, record) in self.tip.sessions.changed() {
             touched.touch(key)?.new = Some(record);
         }
         let (run, replaced) = self.settle(touched.keys);
@@ -352,20 +352,18 @@ impl StateWriter {
         let namespaces = self.tip.namespaces.clone();
         let after = |memory, tables| Snapshot { meta, point, namespaces, memory, tables };
         self.state.flusher.publish(staged.run, staged.replaced, after)?;
+        self.tip.sessions.commit();
         self.staged = false;
         Ok(CommittedRange { outcomes: staged.outcomes, changes: staged.changes })
     }
 
-    /// Forgets a range that could not be staged, so that it can be applied again.
-    ///
-    /// # Errors
-    /// Errors of the store; the process must then end.
-    pub fn rewind(&mut self) -> Result<(), StoreError> {
-        self.state.make_durable()?;
+    /// Forgets a range that could not be staged, so that it can be applied again. Reads nothing from the disk, which
+    /// may be damaged.
+    pub fn rewind(&mut self) {
         let snapshot = self.state.snapshot();
-        self.tip = Tip::load(&snapshot.tables, Meta::clone(&snapshot.meta))?;
+        (self.tip.meta, self.tip.namespaces) = (Meta::clone(&snapshot.meta), snapshot.namespaces.clone());
+        self.tip.sessions.rewind();
         self.staged = false;
-        Ok(())
     }
 
     /// Stages and commits.

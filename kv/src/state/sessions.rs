@@ -82,7 +82,8 @@ impl Session {
 pub struct Sessions {
     by_client: HashMap<ClientId, Session>,
     by_age: BTreeSet<(u64, ClientId)>,
-    changed: BTreeSet<ClientId>,
+    /// The sessions that changed since the last commit, as they were then.
+    changed: BTreeMap<ClientId, Option<Session>>,
 }
 
 impl Sessions {
@@ -104,24 +105,40 @@ impl Sessions {
 
     /// Stores an answer, and removes the session of the client that wrote longest ago if there are too many.
     pub fn answer(&mut self, client: ClientId, index: u64, sequence: u64, answered_below: u64, outcome: Outcome) {
+        self.changed.entry(client).or_insert_with(|| self.by_client.get(&client).cloned());
         let session = self.by_client.entry(client).or_default();
-        self.changed.insert(client);
         self.by_age.remove(&(session.last_index, client));
         session.answer(index, sequence, answered_below, outcome);
         self.by_age.insert((index, client));
         if self.by_client.len() > SESSIONS_MAX
             && let Some((_, oldest)) = self.by_age.pop_first()
         {
-            self.by_client.remove(&oldest);
-            self.changed.insert(oldest);
+            self.changed.entry(oldest).or_insert(self.by_client.remove(&oldest));
         }
     }
 
-    /// Returns the stored key of every session that changed since the last call, and its record unless it was removed.
-    pub fn settle(&mut self) -> impl Iterator<Item = (Bytes, Option<Record>)> {
-        let stored = |client: ClientId| {
-            ([SESSION_PREFIX, &client.0].concat().into(), self.by_client.get(&client).map(Session::record))
+    /// The stored key of every session that changed since the last commit, and its record unless it was removed.
+    pub fn changed(&self) -> impl Iterator<Item = (Bytes, Option<Record>)> {
+        let stored = |client: &ClientId| {
+            ([SESSION_PREFIX, &client.0].concat().into(), self.by_client.get(client).map(Session::record))
         };
-        std::mem::take(&mut self.changed).into_iter().map(stored)
+        self.changed.keys().map(stored)
+    }
+
+    /// Keeps the changes.
+    pub fn commit(&mut self) {
+        self.changed.clear();
+    }
+
+    /// Undoes the changes since the last commit.
+    pub fn rewind(&mut self) {
+        for (client, before) in std::mem::take(&mut self.changed) {
+            if let Some(session) = self.by_client.remove(&client) {
+                self.by_age.remove(&(session.last_index, client));
+            }
+            if let Some(session) = before {
+                self.load(client, session);
+            }
+        }
     }
 }

@@ -99,7 +99,7 @@ fn a_write_over_a_damaged_record_waits_for_the_repair() {
     assert!(writer.apply_range(&entries).is_err_and(|error| error.is_damage()));
     assert_eq!(state.point(), point);
     state.repair_locally().unwrap();
-    writer.rewind().unwrap();
+    writer.rewind();
     assert_eq!(writer.apply_range(&entries).unwrap().outcomes, [Outcome::Written { index: 3 }]);
     assert_eq!(state.point().state_hash, recomputed(&contents(&state), &stored_sessions(&state)));
 }
