@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use cinnabar_kv_api::limits::BATCH_OPS_MAX;
 use cinnabar_kv_api::namespace::NamespaceCommand;
 use cinnabar_kv_api::{ClientId, Command, Entry, Op, Write};
 use indexmap::IndexMap;
@@ -118,8 +119,10 @@ impl Touched<'_> {
 
 /// Watches read the changes of a namespace from its history, so they are not listed here.
 impl namespace::Stored for Touched<'_> {
-    fn prefetch(&mut self, keys: &[Bytes]) {
-        self.before.prefetch(keys.iter().map(|key| &key[..]));
+    fn prefetch(&mut self, keys: &[Bytes]) -> Vec<bool> {
+        let mut may_exist = self.before.prefetch(keys.iter().map(|key| &key[..]));
+        may_exist.iter_mut().zip(keys).for_each(|(may, key)| *may = *may || self.keys.contains_key(key));
+        may_exist
     }
 
     fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, StoreError> {
@@ -195,7 +198,10 @@ impl StateWriter {
         }
         let mut outcomes = Vec::with_capacity(entries.len());
         let before = self.state.snapshot();
-        let mut touched = Touched { before: &before, keys: IndexMap::new(), index: 0 };
+        let keys = IndexMap::with_capacity(
+            entries.iter().map(|entry| entry.payload.len() / 64).sum::<usize>().min(BATCH_OPS_MAX) + 8,
+        );
+        let mut touched = Touched { before: &before, keys, index: 0 };
         let mut changes = Vec::new();
         for entry in entries {
             assert_eq!(entry.point.index, self.tip.meta.applied.index + 1, "entries are applied in their order");
@@ -217,11 +223,10 @@ impl StateWriter {
     }
 
     /// Counts and hashes the changed records; returns their run, and the keys whose long values are replaced.
-    fn settle(&mut self, mut touched: IndexMap<Bytes, KeyChange>) -> (Run, Vec<Bytes>) {
-        touched.sort_keys();
+    fn settle(&mut self, touched: IndexMap<Bytes, KeyChange>) -> (Run, Vec<Bytes>) {
         let (mut run, mut replaced) = (RunBuilder::with_capacity(128 * touched.len()), Vec::new());
         let mut value_hash = [0; 32];
-        for (key, KeyChange { old, new }) in touched {
+        for (key, KeyChange { old, new }) in touched.sorted_by(|one, _, other, _| one.cmp(other)) {
             let Some(new) = new.filter(|new| new.is_some() || old.is_some()) else { continue };
             if let Some(old) = old {
                 self.tip.meta.remove(&key, old.length, &old.digest);
@@ -319,7 +324,6 @@ impl StateWriter {
             }
         }
         if matches!(outcome, Outcome::Written { .. }) {
-            touched.before.prefetch(write.ops.iter().skip(1).map(|op| op.key().as_bytes()));
             for op in write.ops {
                 let (key, value) = match op {
                     Op::Put { key, value } => (key.to_bytes(), Some(value)),

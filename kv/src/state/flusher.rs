@@ -278,6 +278,9 @@ impl Shared {
         }
         has_chores |= writer.merge(is_calm);
         if !has_news && !has_chores {
+            if is_calm {
+                writer.rest();
+            }
             return Ok(false);
         }
         writer.commit()?;

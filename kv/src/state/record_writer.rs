@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use cinnabar_runtime::{fs, simulation};
+use cinnabar_runtime::{allocator, fs, simulation};
 
 use super::damage::Damage;
 use super::hash::Sums;
@@ -44,6 +44,8 @@ pub struct RecordWriter {
     /// Numbers of the files of tables.
     saved_tables: BTreeSet<u32>,
     next_table: u32,
+    /// Bytes of the tables that were built since memory was last returned to the system.
+    built_bytes: usize,
     /// The next item of the value file that is being cleaned.
     cleaning: Option<Location>,
     /// The damaged value file whose values are being moved, and the next key to examine for it.
@@ -90,6 +92,7 @@ impl RecordWriter {
             meta,
             layers,
             saved_tables,
+            built_bytes: 0,
             cleaning: None,
             salvaging: None,
             damaged: BTreeSet::new(),
@@ -236,9 +239,18 @@ impl RecordWriter {
             self.next_table = self.next_table.wrapping_add(1);
         }
         self.saved_tables.insert(self.next_table);
+        self.built_bytes += table.size;
         let saved = sstable_file::save(dir, self.next_table, table, &self.damage)?;
         self.next_table = self.next_table.wrapping_add(1);
         Ok(saved)
+    }
+
+    /// Returns the memory of large merges to the system.
+    pub(super) fn rest(&mut self) {
+        if self.built_bytes >= TABLE_BYTES {
+            self.built_bytes = 0;
+            allocator::give_back();
+        }
     }
 
     /// Returns once the state is on disk. Nothing may be written after an error.

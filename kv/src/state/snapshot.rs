@@ -10,7 +10,6 @@ use super::record::Entry;
 use super::runs::{self, Merge, Run};
 use super::sstable::HashedKey;
 use super::stored::Tables;
-use crate::limits::PREFETCHED_KEYS;
 use crate::store::StoreError;
 
 /// The state after one entry. Its reads may wait for the disk, and fail with [`StoreError::Damaged`].
@@ -55,17 +54,21 @@ impl Snapshot {
         runs::get_in_layers(&self.tables.layers, key)
     }
 
-    /// Prepares lookups of a few keys. A lookup waits for the memory twice, for a bucket and for a block; here all keys
-    /// wait together.
-    pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
-        let mut buckets = Vec::with_capacity(PREFETCHED_KEYS * self.tables.layers.len());
-        for key in keys.map(HashedKey::new) {
-            let runs = self.tables.layers.iter().flat_map(|layer| layer.runs_for(key.bytes));
-            for table in runs.filter_map(|run| runs::table_for(run, key.bytes)) {
-                buckets.push((table, table.prefetch_bucket(key), key));
-            }
+    /// Prepares lookups of a few keys; returns for each whether it may exist. A lookup waits for the memory twice, for
+    /// a bucket and for a block; here all keys wait together.
+    pub fn prefetch<'k>(&self, keys: impl ExactSizeIterator<Item = &'k [u8]>) -> Vec<bool> {
+        let mut may_exist = vec![false; keys.len()];
+        let mut tables = Vec::with_capacity(keys.len() * (self.memory.len() + self.tables.layers.len()));
+        for (n, key) in keys.map(HashedKey::new).enumerate() {
+            let stored = self.tables.layers.iter().flat_map(|layer| layer.runs_for(key.bytes));
+            let all = self.memory.iter().map(|run| &**run).chain(stored);
+            all.filter_map(|run| runs::table_for(run, key.bytes)).for_each(|table| {
+                table.prefetch_bucket(key);
+                tables.push((n, table, key));
+            });
         }
-        buckets.into_iter().for_each(|(table, bucket, key)| table.prefetch_block(bucket, key));
+        tables.into_iter().for_each(|(n, table, key)| may_exist[n] |= table.may_have(key));
+        may_exist
     }
 
     /// All stored keys from `from` on, with the deletions that still hide something.

@@ -2,7 +2,7 @@
 //!
 //! A lookup reads one bucket of the index, which is one cache line, and then one block. docs/formats.md has the layout.
 //! The same tables hold the newest changes in memory; `state/sstable_file.rs` stores them.
-//! Invariant: every read checks the bucket and the block that it uses; no bytes cause a panic.
+//! Invariant: every read of a file checks the bucket and the block that it uses; no bytes cause a panic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -222,7 +222,7 @@ impl Table {
             let (expected, rest) = self.readable(offset, BLOCK_BYTES_MAX)?.split_first_chunk::<4>()?;
             let length = usize::from(u16::from_le_bytes(*rest.first_chunk()?));
             let covered = rest.get(..2 + length).filter(|_| BLOCK_HEADER_BYTES + length <= BLOCK_BYTES_MAX)?;
-            (checksum(offset, covered) == *expected).then(|| &covered[2..])
+            (self.file.is_none() || checksum(offset, covered) == *expected).then(|| &covered[2..])
         };
         let entries = checked().ok_or_else(|| self.damaged(offset))?;
         Ok((entries, (offset + BLOCK_HEADER_BYTES + entries.len()).next_multiple_of(BLOCK_ALIGNMENT)))
@@ -236,22 +236,30 @@ impl Table {
     fn bucket(&self, bucket: usize) -> Result<&[u8; BUCKET_BYTES], StoreError> {
         let offset = self.offset_of(bucket);
         let bytes = self.readable(offset, BUCKET_BYTES).and_then(<[u8]>::first_chunk::<BUCKET_BYTES>);
-        bytes.filter(|bytes| checksum(offset, &bytes[4..]) == bytes[..4]).ok_or_else(|| self.damaged(offset))
+        bytes
+            .filter(|bytes| self.file.is_none() || checksum(offset, &bytes[4..]) == bytes[..4])
+            .ok_or_else(|| self.damaged(offset))
     }
 
-    /// Begins to load the bucket of a key into the processor's cache; returns its offset.
-    pub fn prefetch_bucket(&self, key: HashedKey<'_>) -> usize {
+    /// Begins to load the bucket of a key into the processor's cache.
+    pub fn prefetch_bucket(&self, key: HashedKey<'_>) {
         let offset = self.offset_of(first_bucket(key.hash, self.index.buckets as usize));
         self.bytes.prefetch(offset..offset + BUCKET_BYTES);
-        offset
     }
 
-    /// The same for the block that this bucket names for the key. Nothing is checked, because nothing is returned.
-    pub fn prefetch_block(&self, bucket: usize, key: HashedKey<'_>) {
-        let bucket = self.readable(bucket, BUCKET_BYTES).and_then(<[u8]>::first_chunk);
-        if let Some(block) = bucket.and_then(|bucket| blocks_in(bucket, key.hash).next()) {
-            self.bytes.prefetch(block..block + PREFETCHED_BYTES);
+    /// Can the table have this key? If so, begins to load its block.
+    pub fn may_have(&self, key: HashedKey<'_>) -> bool {
+        for bucket in probes(key.hash, self.index.buckets as usize) {
+            let Ok(bucket) = self.bucket(bucket) else { break };
+            if let Some(block) = blocks_in(bucket, key.hash).next() {
+                self.bytes.prefetch(block..block + PREFETCHED_BYTES);
+                break;
+            }
+            if bucket.ends_with(&[0; 4]) {
+                return false;
+            }
         }
+        true
     }
 
     #[inline(always)]

@@ -26,8 +26,8 @@ const ABORTED_MAX: usize = 16;
 
 /// The stored records, as the entries so far have left them.
 pub trait Stored {
-    /// Announces that these keys are read next.
-    fn prefetch(&mut self, keys: &[Bytes]);
+    /// Announces that these keys are read next; returns for each whether it may have a record.
+    fn prefetch(&mut self, keys: &[Bytes]) -> Vec<bool>;
     fn get(&mut self, key: &Bytes) -> Result<Option<Bytes>, StoreError>;
     fn set(&mut self, key: Bytes, value: Option<Bytes>) -> Result<(), StoreError>;
     /// As `set`, for a key that has no record.
@@ -114,6 +114,7 @@ struct Prepared {
 }
 
 /// A key's newest version, and its committed one; mostly the same.
+#[derive(Default)]
 struct Versions {
     newest: Option<Version>,
     committed: Option<Version>,
@@ -337,12 +338,14 @@ impl<S: Stored> Entry<'_, S> {
         edits.dedup_by(|earlier, later| earlier.key == later.key);
         let mut prepared = Prepared { usage, edits: Vec::with_capacity(edits.len()), ..Prepared::default() };
         let full_keys = self.space.keys(edits.iter().map(|edit| &edit.key[..]));
+        let mut may_exist = Vec::new();
         for (n, (edit, full)) in edits.into_iter().zip(&full_keys).enumerate() {
-            if n.is_multiple_of(PREFETCHED_KEYS) && full_keys.len() > 1 {
-                self.stored.prefetch(&full_keys[n..full_keys.len().min(n + PREFETCHED_KEYS)]);
+            if n.is_multiple_of(PREFETCHED_KEYS) {
+                may_exist = self.stored.prefetch(&full_keys[n..full_keys.len().min(n + PREFETCHED_KEYS)]);
             }
             let key = &edit.key;
-            let versions = self.versions_under(full, key)?;
+            let versions =
+                if may_exist[n % PREFETCHED_KEYS] { self.versions_under(full, key)? } else { Versions::default() };
             if versions.newest.as_ref().is_some_and(|newest| self.space.open_with(newest).is_some()) {
                 return Err(Rejection::DuplicateKey.into());
             }
@@ -373,7 +376,7 @@ impl<S: Stored> Entry<'_, S> {
         let (written, publish) = (self.now.index, if let Cause::Load(publish) = cause { publish } else { 0 });
         let mut keys = Vec::with_capacity(prepared.edits.len());
         for (Edit { key, value, expires_ms }, full, Versions { newest, committed }) in prepared.edits {
-            if let Some(newest) = newest {
+            if let Some(newest) = &newest {
                 self.stored.create(self.space.internal(Kind::History, &[newest.written], &key), newest.encode());
             }
             let expires_ms = if value.is_some() { expires_ms } else { 0 };
@@ -383,7 +386,10 @@ impl<S: Stored> Entry<'_, S> {
             let value = value.map(|value| self.blob(&key, value, VALUE_INLINE_BYTES_MAX));
             let previous = committed.map_or(0, |version| version.written);
             let version = Version { written, publish, previous, expires_ms, value };
-            self.stored.set(full, Some(version.encode()))?;
+            match newest {
+                Some(_) => self.stored.set(full, Some(version.encode()))?,
+                None => self.stored.create(full, version.encode()),
+            }
             keys.push(key);
         }
         if !keys.is_empty() {
