@@ -212,6 +212,9 @@ pub const UPSTREAM_SILENT_MS_MAX: u64 = 3_000;
 /// adds a [`TICK_MS`], so that nodes closer to the voters change first. Even then, a revocation is known everywhere
 /// within 10 s.
 pub const UPSTREAM_STILL_MS_MAX: u64 = 6_000;
+/// Time for which a voter may apply none of the committed entries that wait before its data counts as aging, in
+/// milliseconds.
+pub const APPLY_STILL_MS_MAX: u64 = 2_000;
 /// Configured upstreams.
 pub const UPSTREAMS_MAX: usize = 16;
 /// Voters of the cluster that may follow them in the list: the old and the new voters during a change.

@@ -463,7 +463,7 @@ impl Signer {
             committed: self.voter.committed().max(index),
             chain_head: at.head,
             state_hash,
-            unix_ms: self.voter.in_touch_at(self.env.clock.unix_ms()),
+            unix_ms: self.voter.current_at(self.env.clock.unix_ms()),
             partitions,
         };
         let body = checkpoint.encode();

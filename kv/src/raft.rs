@@ -6,6 +6,7 @@
 
 mod log_store;
 mod network;
+mod progress;
 mod state_machine;
 mod types;
 
@@ -40,6 +41,7 @@ pub use network::{AcceptedAppends, Network, STORE_METADATA, TO_METADATA, address
 pub use state_machine::{Fetched, SnapshotData, StateMachine, stored_membership};
 pub use types::{Node, Proposal, SnapshotMeta, Types, single_membership, to_index, to_log_id};
 
+use self::progress::Progress;
 use crate::config::RaftConfig;
 use crate::disk::{Disk, DiskFull};
 use crate::limits::{LOG_HELD_BYTES_MAX, LOG_UNWRITTEN_BYTES_MAX, WRITE_WAIT_MS_MAX};
@@ -98,6 +100,7 @@ pub struct Voter {
     env: Env,
     silence_ms_max: u64,
     last_contact_ms: AtomicU64,
+    progress: Mutex<Progress>,
 }
 
 fn write_problem(error: RaftError<Types, ClientWriteError<Types>>) -> RaftProblem {
@@ -179,7 +182,19 @@ impl Voter {
         };
         let raft = Raft::new(id, config, network, store, machine).await.map_err(|error| fatal(&error))?;
         let last_contact_ms = AtomicU64::new(0);
-        Ok(Arc::new(Self { raft, id, local, log, disk, given_up, taken, env, silence_ms_max, last_contact_ms }))
+        Ok(Arc::new(Self {
+            raft,
+            id,
+            local,
+            log,
+            disk,
+            given_up,
+            taken,
+            env,
+            silence_ms_max,
+            last_contact_ms,
+            progress: Mutex::default(),
+        }))
     }
 
     /// openraft itself, for the server between voters.
@@ -245,6 +260,7 @@ impl Voter {
     /// # Errors
     /// [`DiskFull`].
     pub fn accept(&self, request: &AppendEntriesRequest<Types>) -> Result<(), DiskFull> {
+        self.progress.lock().note_committed(request.leader_commit.as_ref().map_or(0, |at| to_index(at.index)));
         let bytes_of = |entry: &types::Entry| match &entry.payload {
             EntryPayload::Normal(proposal) => proposal.0.len() as u64,
             _ => 0,
@@ -457,6 +473,15 @@ impl Voter {
             Some(ago) => now_ms.saturating_sub(ago),
             None => 0,
         }
+    }
+
+    /// Time at which this voter's state was last current, in milliseconds since 1970; 0 if never. A voter that hears
+    /// the leader but applies nothing, because of damage or a full disk, must not call its data fresh.
+    pub fn current_at(&self, now_ms: u64) -> u64 {
+        let (in_touch_ms, committed) = (self.in_touch_at(now_ms), self.committed());
+        let mut progress = self.progress.lock();
+        progress.note_committed(committed);
+        progress.current_at(self.local.applied_index(), in_touch_ms)
     }
 
     /// Transfers leadership to the most advanced other voter, if this one is the leader; waits at most `wait` until

@@ -38,8 +38,8 @@ use tonic::{Code, Status};
 
 use crate::feed::{Checkpoints, Feed};
 use crate::limits::{
-    RELAY_SNAPSHOT_MS_MAX, SNAPSHOT_REFUSED_MS, TICK_MS, UPSTREAM_BEHIND_MS_MAX, UPSTREAM_SILENT_MS_MAX,
-    UPSTREAM_STILL_MS_MAX, VOTERS_AFTER_MS, VOTERS_LEARNT_MAX,
+    DISK_RESERVE_BYTES, RELAY_SNAPSHOT_MS_MAX, SNAPSHOT_REFUSED_MS, TICK_MS, UPSTREAM_BEHIND_MS_MAX,
+    UPSTREAM_SILENT_MS_MAX, UPSTREAM_STILL_MS_MAX, VOTERS_AFTER_MS, VOTERS_LEARNT_MAX,
 };
 use crate::local::{CheckpointFile, Local, ReadError};
 use crate::log::{Log, LogPoint};
@@ -105,6 +105,9 @@ pub enum TailEnd {
     /// The log continues in a format that this version cannot read. What was applied is still served.
     #[error("{0}")]
     Newer(String),
+    /// This node's disk is nearly full. What was applied is still served.
+    #[error("this node's disk is nearly full: it follows no upstream until there is room")]
+    DiskFull,
     /// An error of this node's own disk: the process must end.
     #[error("this node's disk: {0}")]
     Own(String),
@@ -447,7 +450,7 @@ impl Replica {
         let mut refused = false;
         // Set when the log needs a newer version: only an upgrade helps.
         let mut newer = None;
-        while !shutdown.is_triggered() {
+        while shutdown.run_or_stop(self.wait_for_room()).await.is_some() && !shutdown.is_triggered() {
             let (chosen, address) = self.choose();
             let reached = self.local.applied_index();
             let Some(end) = shutdown.run_or_stop(self.follow(chosen, &address, newer.is_some())).await else {
@@ -458,7 +461,7 @@ impl Replica {
             }
             // A relay that refuses is avoided, and delays no other upstream.
             refused |= end.is_refusal() && !self.follows_relay();
-            let is_failure = !matches!(end, TailEnd::BetterRelay);
+            let is_failure = !matches!(end, TailEnd::BetterRelay | TailEnd::DiskFull);
             certificate = match &end {
                 // The rejection came before the request, which may only see that the connection has ended.
                 TailEnd::Upstream(status) if status.code() == Code::Cancelled => {
@@ -493,6 +496,17 @@ impl Replica {
             }
         }
         Ok(())
+    }
+
+    /// Can this node store more entries? A write that fails would end the process, and with it all local reads.
+    fn has_room(&self) -> bool {
+        self.local.dir().is_none_or(|dir| !fs::free_bytes(dir).is_ok_and(|free| free < DISK_RESERVE_BYTES / 2))
+    }
+
+    async fn wait_for_room(&self) {
+        while !self.has_room() {
+            tokio::time::sleep(Duration::from_millis(TICK_MS)).await;
+        }
     }
 
     /// Position and address of the next upstream: the best relay, or else the next one in the list.
@@ -593,6 +607,9 @@ impl Replica {
                 Ok(Some(Err(status))) => return status.into(),
                 Err(_) => return TailEnd::Silent,
             };
+            if !self.has_room() {
+                return TailEnd::DiskFull;
+            }
             let waiting = join::waiting(message.frame, &mut frames);
             match self.receive(chosen, &waiting, message.path) {
                 Err(end) => return end,

@@ -101,7 +101,7 @@ impl Checker {
             return None;
         }
         let unix_ms = match &core.voter {
-            Some(voter) => voter.in_touch_at(node.env.clock.unix_ms()),
+            Some(voter) => voter.current_at(node.env.clock.unix_ms()),
             None => core.local.checkpoint_ms(),
         };
         let waited_ms = unix_ms.abs_diff(self.reported_ms);

@@ -154,7 +154,7 @@ fn check_prefix(prefix: &[u8]) -> Result<(), Status> {
 pub fn behind_ms(node: &Node, local: &Local) -> u64 {
     let now = node.env.clock.unix_ms();
     match node.core().and_then(|core| core.voter.as_ref()) {
-        Some(voter) => match voter.in_touch_at(now) {
+        Some(voter) => match voter.current_at(now) {
             0 => u64::MAX,
             at => now.saturating_sub(at),
         },

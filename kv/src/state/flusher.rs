@@ -264,6 +264,9 @@ impl Shared {
     fn work(&self, writer: &mut RecordWriter, Work { flush, repairs, is_calm }: Work) -> Result<bool, StoreError> {
         let has_news = flush.is_some() || repairs.is_some();
         let mut written = 0;
+        if is_calm {
+            writer.restore_deleted();
+        }
         if let Some((snapshot, replaced)) = flush {
             written = snapshot.memory_bytes();
             writer.flush(&snapshot.memory, replaced, Meta::clone(&snapshot.meta))?;

@@ -245,6 +245,18 @@ impl RecordWriter {
         Ok(saved)
     }
 
+    /// Writes the files of tables again that somebody has deleted: their mappings still have the bytes.
+    pub(super) fn restore_deleted(&self) {
+        let Some(dir) = self.engine.dir() else { return };
+        let Ok(found) = sstable_file::numbers_in(dir, sstable_file::SUFFIX).map(BTreeSet::from_iter) else { return };
+        for table in self.layers.iter().flat_map(Layer::tables) {
+            if let Some(file) = table.file().filter(|file| !found.contains(&file.number)) {
+                let result = sstable_file::restore(dir, file, table);
+                tracing::error!(number = file.number, ?result, "the file of a table was deleted: writing it again");
+            }
+        }
+    }
+
     /// Returns the memory of large merges to the system.
     pub(super) fn rest(&mut self) {
         if self.built_bytes >= TABLE_BYTES {

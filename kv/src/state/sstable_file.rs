@@ -164,6 +164,15 @@ pub fn repair(dir: &Path, saved: TableFile) -> Result<(), StoreError> {
     Err(damaged(dir, saved, "has more damage than its parity can repair"))
 }
 
+/// Writes a table's file again from its mapping.
+///
+/// # Errors
+/// I/O errors.
+pub fn restore(dir: &Path, saved: TableFile, table: &Table) -> io::Result<()> {
+    table.bytes.load(0..table.bytes.len())?;
+    replace_file(dir, &name(saved.number), &table.bytes)
+}
+
 /// Numbers of the files in a directory whose names end with this suffix.
 ///
 /// # Errors

@@ -194,6 +194,29 @@ async fn an_entry_that_needs_a_damaged_table_ends_neither_a_voter_nor_a_replica(
     replica.stop().await;
 }
 
+#[tokio::test]
+async fn a_voter_that_applies_nothing_stops_calling_its_state_current() {
+    let pki = Pki::new();
+    let nodes = [voter(&pki, "v1").await];
+    fill(&pki, &nodes).await;
+    let node = &nodes[0];
+    edit(&table_file(node.local()), |bytes| {
+        bytes[8] ^= 1;
+        bytes[bytes.len() / 2 + 8] ^= 1;
+    });
+    let client = pki.client(Role::Authority, &node.address);
+    let stalled = until("the voter waits for a repair", || node.local().is_stale());
+    tokio::select! {
+        _ = write(&client, "a", "new") => panic!("the table is beyond repair"),
+        () = stalled => {}
+    }
+    let (voter, now_ms) = (voter_of(node), pki.env.clock.unix_ms());
+    until("its time stops", || {
+        voter.current_at(now_ms) == now_ms && voter.current_at(now_ms + 60_000) < now_ms + 30_000
+    })
+    .await;
+}
+
 /// The thief (`tests/thief`) searches raw bytes. If values were compressed or split, it would find nothing to open.
 #[tokio::test]
 async fn every_value_is_in_one_piece_in_the_state_and_in_its_snapshot() {

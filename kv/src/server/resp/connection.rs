@@ -146,24 +146,20 @@ impl<S: Source> Responder<S> {
                 Err(Failure::Absent) => self.session.fetch(key).await,
                 read => read,
             };
-            let record = match read {
-                Ok(read) => read.record,
+            match read {
+                Ok(_) | Err(Failure::Miss(_)) if n == 0 => self.reply.array(args.len() - 1),
+                Ok(_) | Err(Failure::Miss(_)) => {}
                 Err(failure) if n == 0 => {
                     self.reply.error(&failure);
                     return self.make_room().await;
                 }
-                Err(failure @ Failure::Miss(_)) => {
-                    self.reply.error(&failure);
-                    self.make_room().await?;
-                    continue;
-                }
                 // Part of the array is written, perhaps sent: an incomplete answer must not look like a complete one.
                 Err(failure) => return Err(io::Error::other(failure)),
-            };
-            if n == 0 {
-                self.reply.array(args.len() - 1);
             }
-            self.reply.bulk_or_nil(record.as_ref().map(|record| &record.value[..]));
+            match read {
+                Ok(read) => self.reply.bulk_or_nil(read.record.as_ref().map(|record| &record.value[..])),
+                Err(miss) => self.reply.error(&miss),
+            }
             self.make_room().await?;
             share(n, KEYS_PER_TURN).await;
         }

@@ -91,6 +91,18 @@ fn any_lost_sector_of_a_table_is_repaired_at_the_start_or_after_a_scrub() {
 }
 
 #[test]
+fn a_table_that_is_deleted_under_a_running_node_is_written_again() {
+    let mut filled = Filled::new();
+    let (path, (state, mut writer)) = (filled.table(), open(&filled.engine));
+    fs::remove_file(&path).unwrap();
+    writer.apply_range(&[filled.tape.entry(write(2, vec![put("other", "new")]))]).unwrap();
+    state.make_durable().unwrap();
+    let records = contents(&state);
+    drop((state, writer));
+    assert_eq!(contents(&open(&filled.engine).0), records);
+}
+
+#[test]
 fn a_write_over_a_damaged_record_waits_for_the_repair() {
     let mut filled = Filled::new();
     filled.flip(&[20]);
