@@ -210,6 +210,12 @@ impl Store {
             }
             match response.message.expect("a message says something") {
                 Message::Changes(changes) => {
+                    // Nodes register themselves; no client has written that.
+                    let is_registry =
+                        |key: &[u8]| key.starts_with(b"cluster/nodes/") || key.starts_with(b"cluster/relays/");
+                    if !changes.events.is_empty() && changes.events.iter().all(|event| is_registry(&event.key)) {
+                        continue;
+                    }
                     events.extend(changes.events.into_iter().map(|event| Event {
                         key: String::from_utf8_lossy(&event.key).into_owned(),
                         value: (event.kind() == Kind::Put).then(|| Value::of(&event.value)),
