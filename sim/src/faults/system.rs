@@ -382,7 +382,9 @@ impl System {
         let node = self.node(host)?;
         let core = node.core()?;
         let (disk, now) = (self.hosts.disk(host), self.hosts.env(host).clock.now());
-        let snapshots = disk.list(Path::new("/data/snapshots")).unwrap_or_default();
+        let mut snapshots = disk.list(Path::new("/data/snapshots")).unwrap_or_default();
+        // A file with a selection has its caller's name after a dash, and its own limit.
+        snapshots.retain(|name| !name.to_string_lossy().contains('-'));
         Some(ResourceUse {
             change_bytes: core.local.changes().bytes(),
             frame_bytes: core.feed.ring_bytes(),
