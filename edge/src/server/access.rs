@@ -14,6 +14,7 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.edge.v1.Tickets/Fetch", EDGES, false),
     rule("/cinnabar.edge.v1.Tickets/Watch", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Certificates", NOBODY, true),
+    rule("/cinnabar.edge.v1.Agent/ListCertificates", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/WatchCertificates", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Secret", NOBODY, true),
     rule("/cinnabar.edge.v1.Agent/Explain", NOBODY, true),

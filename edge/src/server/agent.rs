@@ -150,6 +150,13 @@ impl Agent for AgentService {
         Ok(Response::new(proto::CertificatesResponse { certificates, ..Default::default() }))
     }
 
+    async fn list_certificates(
+        &self,
+        _: Request<proto::ListCertificatesRequest>,
+    ) -> Result<Response<proto::ListCertificatesResponse>, Status> {
+        Err(Status::unimplemented("ListCertificates"))
+    }
+
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
 
     async fn watch_certificates(

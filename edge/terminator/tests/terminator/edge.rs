@@ -252,6 +252,13 @@ impl Agent for Served {
         Ok(Response::new(proto::CertificatesResponse { certificates: certificates.collect(), ..Default::default() }))
     }
 
+    async fn list_certificates(
+        &self,
+        _: Request<proto::ListCertificatesRequest>,
+    ) -> Result<Response<proto::ListCertificatesResponse>, Status> {
+        Err(Status::unimplemented("the terminator lists nothing"))
+    }
+
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
 
     async fn watch_certificates(

@@ -305,6 +305,13 @@ impl Agent for Names {
         }))
     }
 
+    async fn list_certificates(
+        &self,
+        _: Request<proto::ListCertificatesRequest>,
+    ) -> Result<Response<proto::ListCertificatesResponse>, Status> {
+        not_here()
+    }
+
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
 
     async fn watch_certificates(
