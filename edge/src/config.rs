@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use cinnabar_kv::config::ReplicaConfig;
 use cinnabar_runtime::config::{DurationMs, Invalid};
+use cinnabar_runtime::users;
 use serde::{Deserialize, Serialize};
 
 use crate::keyserver_client::addresses::Network;
@@ -91,11 +92,11 @@ pub struct LocalConfig {
     /// Unix socket for services of this machine: certificates and signatures.
     pub socket: PathBuf,
     /// Users whose processes may request signatures. Default: the user of this process.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "users::list")]
     pub allow_uids: Vec<u32>,
     /// Users whose processes may read secrets (`cinnabar secret get`), and set distances in a demonstration. Default:
     /// the user of this process.
-    #[serde(default)]
+    #[serde(default, deserialize_with = "users::list")]
     pub secret_uids: Vec<u32>,
 }
 

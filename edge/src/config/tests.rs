@@ -38,6 +38,13 @@ fn a_minimal_config_loads_with_the_documented_defaults() {
 }
 
 #[test]
+fn local_users_are_names_or_numbers() {
+    let read = |line| toml::from_str::<EdgeConfig>(&LEAST.replace("[local]", &format!("[local]\n{line}")));
+    assert_eq!(read(r#"allow_uids = ["root", 33]"#).unwrap().local.allow_uids, [0, 33]);
+    assert!(read(r#"secret_uids = ["no such user"]"#).is_err());
+}
+
+#[test]
 fn an_invalid_config_is_refused_and_the_field_named() {
     assert_eq!(problem(|conf| conf.machine.sealing_key = None), "machine.sealing_key");
     let inside = |conf: &mut EdgeConfig| conf.machine.sealing_key = Some("/var/lib/cinnabar/key".into());
