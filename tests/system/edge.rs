@@ -17,6 +17,7 @@ mod prometheus;
 mod record_key;
 mod renewals;
 mod rolling;
+mod rustls_example;
 mod simulated;
 mod sites;
 mod tickets;

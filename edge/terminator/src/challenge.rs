@@ -9,21 +9,13 @@ use std::sync::Arc;
 
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto::CertificatesRequest;
+use cinnabar_rustls::HandshakeError;
+use cinnabar_rustls::wire::ACME;
 use rcgen::{CertificateParams, CustomExtension, KeyPair};
 use rustls::ServerConfig;
 use rustls::pki_types::PrivatePkcs8KeyDer;
-use rustls::server::{ClientHello, NoServerSessionStorage};
+use rustls::server::NoServerSessionStorage;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-
-use crate::handshake::HandshakeError;
-
-/// The application protocol of a validation.
-const PROTOCOL: &[u8] = b"acme-tls/1";
-
-/// Does the client offer this protocol and no other?
-pub fn is_validation(hello: &ClientHello<'_>) -> bool {
-    hello.alpn().is_some_and(|offered| offered.eq([PROTOCOL]))
-}
 
 /// The settings that answer the challenge of a name; none if the name has no challenge. The caller enforces the
 /// deadline.
@@ -51,6 +43,6 @@ pub async fn answer(edge: &EdgeClient, name: &str) -> Result<Option<ServerConfig
     let builder = ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
     let mut config = builder.with_no_client_auth().with_cert_resolver(Arc::new(shown));
     config.session_storage = Arc::new(NoServerSessionStorage {});
-    (config.alpn_protocols, config.send_tls13_tickets) = (vec![PROTOCOL.to_vec()], 0);
+    (config.alpn_protocols, config.send_tls13_tickets) = (vec![ACME.to_vec()], 0);
     Ok(Some(config))
 }

@@ -76,8 +76,9 @@ pub async fn respond(
 
 #[cfg(test)]
 mod tests {
+    use cinnabar_rustls::SignedBy;
+
     use super::*;
-    use crate::handshake::SignedBy;
 
     fn session(signed: Option<SignedBy>) -> Session {
         Session {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-pub use crate::config::limits::{ALPN_BYTES_MAX, NAMES_BYTES_MIN};
+pub use crate::config::limits::ALPN_BYTES_MAX;
 
 /// Maximum length of a server name in bytes, RFC 1035 section 2.3.4.
 pub const NAME_BYTES_MAX: usize = 253;
@@ -10,36 +10,14 @@ pub const NAME_BYTES_MAX: usize = 253;
 /// Number of open connections that a source may have for each handshake that it may have: many visitors behind one
 /// address wait for answers.
 pub const OPEN_PER_HANDSHAKE: usize = 8;
-/// Maximum size of a ClientHello with the headers of its records, in bytes. Browsers send 500 to 2,000.
-pub const HELLO_BYTES_MAX: usize = 16 * 1024;
-/// Maximum number of bytes before the server's first signature: two ClientHellos, and refused early data between them.
-pub const OPENING_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
-/// Maximum number of server randoms for one handshake, if its message cannot be signed. The last one has another group.
-pub const DRAWS_MAX: usize = 3;
-/// Maximum number of bytes per read of a ClientHello.
-pub const HELLO_READ_BYTES: usize = 2048;
 /// Minimum time between two renewals of an open connection's permit. All permits share one lock.
 pub const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Approximate memory of a site without its certificate chains, in bytes.
-pub const SITE_BYTES: u64 = 1024;
-/// Maximum age of a cached answer. Notices do not cover changes that only time causes, nor a repaired record of a
-/// certificate that is not in the answer.
-pub const ANSWER_AGE_MAX: Duration = Duration::from_secs(2);
-/// Number of counters over which notices of changes are distributed. Names that share one are requested more often.
-pub const NOTICE_SLOTS: usize = 4096;
-/// Pause before the stream of notices is opened again.
-pub const WATCH_AGAIN: Duration = Duration::from_millis(500);
 /// Pause before the stream of ticket keys is opened again. It is short because visitors need full handshakes meanwhile.
 pub const TICKET_KEYS_AGAIN: Duration = Duration::from_millis(100);
 /// Silence of this stream after which its keys are dropped.
 pub const TICKET_KEYS_SILENCE_MAX: Duration = cinnabar_edge_api::limits::TICKET_KEYS_INTERVAL.saturating_mul(3);
 /// Maximum time after a signature for which tickets continue a TLS 1.3 session, unless ticket keys live longer.
 pub const SESSION_LIFE_MAX: Duration = Duration::from_secs(24 * 3600);
-
-/// Maximum number of certificates of one name: one for each kind of key.
-pub const CERTIFICATES_MAX: usize = 3;
-/// Maximum number of certificates in a chain.
-pub const CHAIN_MAX: usize = 10;
 
 /// Maximum time to close a finished connection.
 pub const CLOSE_GRACE: Duration = Duration::from_secs(2);

@@ -1,7 +1,10 @@
 //! Metrics of a terminator. Invariant: labels have fixed sets of values, every value starts at zero, and no label
 //! contains a name. A test checks that docs/metrics.md lists all of them.
 
+use std::time::Duration;
+
 use cinnabar_runtime::telemetry::{MetricSpec, register};
+use cinnabar_rustls::observer::Observer;
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 
 const HANDSHAKES: &str = "cinnabar_terminator_handshakes_total";
@@ -76,6 +79,17 @@ impl Metrics {
     /// Counts a failed handshake, by one of [`RESULTS`].
     pub fn failed(&self, result: &'static str) {
         count(result, "none", false, 1);
+    }
+}
+
+impl Observer for Metrics {
+    fn resolved(&self, is_served: bool, names: usize) {
+        self.names_kept.set(names as f64);
+        self.unknown_names.increment(u64::from(!is_served));
+    }
+
+    fn waited(&self, time: Duration) {
+        self.sign_wait_seconds.record(time);
     }
 }
 

@@ -21,13 +21,13 @@ use cinnabar_edge_api::limits::TICKET_KEYS_MAX;
 use cinnabar_edge_api::proto::{self, WatchTicketKeysRequest};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::env::RngError;
+use cinnabar_rustls::site::SiteId;
 use parking_lot::RwLock;
 use rustls::server::ProducesTickets;
 use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 use crate::limits::{SESSION_LIFE_MAX, TICKET_KEYS_AGAIN, TICKET_KEYS_SILENCE_MAX};
-use crate::site::SiteId;
 
 /// Length of a key's name, and of a ticket's salt, in bytes.
 const NAME_BYTES: usize = 16;

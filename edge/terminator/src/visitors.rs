@@ -1,6 +1,6 @@
 //! Visitors' connections, from the accepted socket to its end.
 //!
-//! Flow: a connection sends its ClientHello ([`crate::hello`]), performs the handshake ([`crate::acceptor`]), and is
+//! Flow: a connection sends its ClientHello ([`hello`]), performs the handshake ([`crate::acceptor`]), and is
 //! forwarded ([`crate::upstream`]). Each phase has its own [`Admission`], in total and per source.
 //! Invariant: no visitor has to wait for another one. A full phase closes its oldest connection; among open connections
 //! this is the one that has been silent for the longest time. So new connections replace silent ones, and a stalled
@@ -16,6 +16,9 @@ use cinnabar_runtime::admission::{Admission, Permit, Source};
 use cinnabar_runtime::env::LISTEN_BACKLOG;
 use cinnabar_runtime::telemetry::Counted;
 use cinnabar_runtime::{Env, Shutdown};
+use cinnabar_rustls::error::{UNEXPECTED_MESSAGE, alert};
+use cinnabar_rustls::hello::{self, HelloError};
+use cinnabar_rustls::site::HTTP2;
 use parking_lot::Mutex;
 use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
@@ -26,11 +29,9 @@ use crate::acceptor::{Accepted, Plain, TlsServer};
 use crate::config::{TerminatorConfig, Upstream};
 use crate::demo;
 use crate::edge_node::EdgeStatus;
-use crate::handshake::{Failed, Session, UNEXPECTED_MESSAGE, alert};
-use crate::hello::{self, HelloError};
+use crate::handshake::{Failed, Session};
 use crate::limits::{ACCEPT_PAUSE_EVICTED, CLOSE_GRACE, LOG_INTERVAL, OPEN_PER_HANDSHAKE};
 use crate::metrics::Metrics;
-use crate::site::HTTP2;
 use crate::upstream;
 
 /// All visitors' connections, and the parts that serve them.

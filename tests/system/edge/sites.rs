@@ -174,6 +174,8 @@ fn a_site_has_its_own_keys_and_settings_and_its_handshakes_are_traced() {
         reports(&fixture, other_key, "alert protocol version").expect("the minimum is for every key of the name");
     }
 
+    super::rustls_example::serves_by_name(&fixture, &runtime);
+
     let drained = |id| fixture.edge(id).metric("cinnabar_edge_draining") > 0.5;
     eventually(READY_MAX, "metrics show the drain", || {
         let counted = http::metric(&fixture.core.ask("/metrics").body, "cinnabar_authority_machines_draining");

@@ -4,9 +4,8 @@ use std::sync::Arc;
 
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_runtime::{Clock, Env};
-use cinnabar_terminator::config::LimitsConfig;
-use cinnabar_terminator::metrics::Metrics;
-use cinnabar_terminator::resolver::Resolver;
+use cinnabar_rustls::limits::{NAMES, NAMES_BYTES};
+use cinnabar_rustls::resolver::Resolver;
 use tokio::time::Instant;
 
 use crate::edge::Kind;
@@ -32,7 +31,7 @@ async fn an_answer_is_cached_until_a_notice_or_the_end_of_their_stream() {
     let held = Arc::new(world.ca.issue(1, 1, Kind::P256, &["*.shop.example"]));
     world.edge.serve("*.shop.example", &[&held]);
     let env = Env { clock: Arc::new(Stopped(now)), ..Env::system() };
-    let resolver = Resolver::new(&LimitsConfig::default(), EdgeClient::new(&world.socket), env, Metrics::new());
+    let resolver = Resolver::new(NAMES, NAMES_BYTES, EdgeClient::new(&world.socket), env, Arc::new(()));
     let fill = async || resolver.request(NAME, now + TIMEOUT).await.is_ok() && resolver.cached(NAME).is_some();
     assert!(!fill().await, "nothing is cached without the stream");
     tokio::spawn(resolver.clone().watch());

@@ -1,6 +1,6 @@
 //! The certificates that serve a name, in the form that rustls needs. All names with the same certificates share one.
 //!
-//! Invariant: a site has no private key. Its keys only pass the message to sign to [`crate::replay`].
+//! Invariant: a site has no private key. Its keys only pass the message to sign to `replay.rs`.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::{CertifiedKey, Signer, SigningKey};
 use rustls::{ProtocolVersion, SignatureAlgorithm, SignatureScheme};
 
-use crate::handshake::HandshakeError;
+use crate::error::HandshakeError;
 use crate::limits::{CERTIFICATES_MAX, CHAIN_MAX, SITE_BYTES};
 use crate::replay::{self, Wanted};
 
@@ -131,7 +131,7 @@ impl SiteCertificate {
             KeyKind::Ecdsa if is_p384 => (SignatureAlgorithm::ECDSA, &[Scheme::EcdsaSecp384r1Sha384]),
             KeyKind::Ecdsa => (SignatureAlgorithm::ECDSA, &[Scheme::EcdsaSecp256r1Sha256]),
             KeyKind::Ed25519 => (SignatureAlgorithm::ED25519, &[Scheme::Ed25519]),
-            KeyKind::Unspecified => return Err("an unknown kind of key; upgrade the terminator".to_owned()),
+            KeyKind::Unspecified => return Err("an unknown kind of key; upgrade this server".to_owned()),
         };
         let chain = certificate.chain.iter().map(|der| der.to_vec().into()).collect();
         let certified = Arc::new(CertifiedKey::new(chain, Arc::new(RemoteKey { position, algorithm, schemes })));

@@ -16,10 +16,9 @@ use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use tokio::time::{Instant, sleep};
 
-use crate::config::LimitsConfig;
-use crate::handshake::HandshakeError;
+use crate::error::HandshakeError;
 use crate::limits::{ANSWER_AGE_MAX, NAMES_BYTES_MIN, NOTICE_SLOTS, WATCH_AGAIN};
-use crate::metrics::Metrics;
+use crate::observer::Observer;
 use crate::site::{Site, SiteId};
 
 /// The edge node's answer for a name.
@@ -76,20 +75,20 @@ impl Notices {
 pub struct Resolver {
     edge: EdgeClient,
     env: Env,
-    metrics: Metrics,
+    observer: Arc<dyn Observer>,
     names: Cache<String, Answer>,
     sites: Cache<SiteId, Arc<Site>, ByBytes>,
     notices: Notices,
 }
 
 impl Resolver {
-    /// Empty caches; they are used while [`Resolver::watch`] runs.
-    pub fn new(limits: &LimitsConfig, edge: EdgeClient, env: Env, metrics: Metrics) -> Arc<Self> {
-        let bytes = limits.names_bytes.0;
+    /// Empty caches for this many names, and bytes of certificates; they are used while [`Resolver::watch`] runs.
+    pub fn new(names: usize, bytes: u64, edge: EdgeClient, env: Env, observer: Arc<dyn Observer>) -> Arc<Self> {
+        let bytes = bytes.max(NAMES_BYTES_MIN);
         // The cache is divided into parts by its expected entries, and each part must have space for the largest site.
-        let expected = usize::try_from(bytes / NAMES_BYTES_MIN * 32).map_or(limits.names, |n| n.min(limits.names));
-        let (names, sites) = (Cache::new(limits.names), Cache::with_weighter(expected, bytes, ByBytes));
-        Arc::new(Self { edge, env, metrics, names, sites, notices: Notices::new() })
+        let expected = usize::try_from(bytes / NAMES_BYTES_MIN * 32).map_or(names, |n| n.min(names));
+        let (names, sites) = (Cache::new(names), Cache::with_weighter(expected, bytes, ByBytes));
+        Arc::new(Self { edge, env, observer, names, sites, notices: Notices::new() })
     }
 
     /// Reads the edge node's notices, for ever.
@@ -128,14 +127,13 @@ impl Resolver {
         let found = found.map_err(|status| HandshakeError::Edge(status.message().to_owned()))?;
         if found.is_empty() {
             self.names.remove(name);
-            self.metrics.names_kept.set(self.names.len() as f64);
-            self.metrics.unknown_names.increment(1);
+            self.observer.resolved(false, self.names.len());
             return Err(HandshakeError::UnknownName(name.to_owned()));
         }
         let id = Site::id_of(&found);
         let site = self.sites.get_or_insert_with(&id, || Site::new(id, found).map(Arc::new))?;
         self.names.insert(name.to_owned(), Answer { site: id, notices, requested });
-        self.metrics.names_kept.set(self.names.len() as f64);
+        self.observer.resolved(true, self.names.len());
         Ok(site)
     }
 }
