@@ -4,7 +4,7 @@
 //! follow the store last, so that the node already uses its saved data before it receives new data. Order at the end:
 //! that of the embedded copy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
@@ -35,17 +35,20 @@ use crate::keyring::{Keyring, MachineKeys};
 use crate::keyserver_client::KeyServerClient;
 use crate::keyserver_client::addresses::{Sockets, system_resolver};
 use crate::limits::{
-    LINK_SOCKETS_MAX, LISTENER_CONNECTIONS_MAX, LISTENER_HANDSHAKES_MAX, PEER_CONNECTIONS_MAX, POLL_INTERVAL,
-    STARTUP_POLL_INTERVAL,
+    LINK_SOCKETS_MAX, LISTENER_CONNECTIONS_MAX, LISTENER_HANDSHAKES_MAX, LOCAL_CONNECTIONS_MAX, PEER_CONNECTIONS_MAX,
+    POLL_INTERVAL, REFUSED_CONNECTIONS_MAX, STARTUP_POLL_INTERVAL,
 };
 use crate::metrics;
 use crate::record_index::{RecordIndex, RecordIndexParams, Staleness};
 use crate::reports::{Reports, UpstreamPath};
 use crate::router::{Router, RouterConfig};
 use crate::server::agent::AgentService;
+use crate::server::catalog::Catalog;
 use crate::server::local::users;
+use crate::server::plain::Plain;
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{SignParams, SignService};
+use crate::server::socket::Socket;
 use crate::server::tickets::TicketService;
 use crate::server::{peer_limits, serve_local, serve_peers, signer};
 use crate::signer::{SignMetrics, Signer};
@@ -189,12 +192,20 @@ fn start_signing(
     Ok((routing, canaries))
 }
 
+/// The users in the two lists of `[local]`, each once.
+fn listed_users(conf: &EdgeConfig) -> Vec<u32> {
+    let both = [users(&conf.local.allow_uids), users(&conf.local.secret_uids)].concat();
+    BTreeSet::from_iter(both).into_iter().collect()
+}
+
 /// Maximum number of file descriptors for connections.
 fn descriptors_needed(conf: &EdgeConfig) -> usize {
     let listener =
         conf.keyless.files().ok().flatten().map_or(0, |_| LISTENER_HANDSHAKES_MAX + LISTENER_CONNECTIONS_MAX);
+    let listed = listed_users(conf).len() * conf.local.connections_per_user_max as usize;
+    let local = listed + LOCAL_CONNECTIONS_MAX + REFUSED_CONNECTIONS_MAX;
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
-    2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + listener
+    2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + listener + local
 }
 
 /// Trusts a new CA of the cluster as soon as the authority's records name it.
@@ -363,7 +374,9 @@ impl SigningSetup {
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
         self.probe_canaries(service.clone());
+        let catalog = Arc::new(Catalog::new(record_index.clone()));
         let agent = AgentService {
+            catalog: catalog.clone(),
             record_index: record_index.clone(),
             keyring: self.keyring.clone(),
             router,
@@ -387,8 +400,13 @@ impl SigningSetup {
         let grpc = Grpc::new(signer(service.clone())).add_service(agent.into_server()).add_service(tickets.clone());
         tracing::info!(machine = %record_index.me(), %data_center, "signing");
         let stop = shutdown.clone();
-        let listed = [users(&conf.local.allow_uids), users(&conf.local.secret_uids)].concat();
-        let local = serve_local(grpc, local, listed, metrics.clone(), stop.clone());
+        let socket = Socket {
+            listener: local,
+            listed: listed_users(conf),
+            connections_per_user_max: conf.local.connections_per_user_max,
+            plain: Some(Plain { sign: service.clone(), catalog }),
+        };
+        let local = serve_local(grpc, socket, metrics.clone(), stop.clone());
         let peers = serve_peers(Grpc::new(tickets), service, tls.clone(), peers, PEER_CONNECTIONS_MAX, metrics, stop);
         let (local, peers) = tokio::join!(local, peers);
         local.and(peers).map_err(failed)

@@ -13,7 +13,10 @@ use cinnabar_runtime::users;
 use serde::{Deserialize, Serialize};
 
 use crate::keyserver_client::addresses::Network;
-use crate::limits::{ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, POD_MACHINES_MAX, ROUTE_DEADLINE, UIDS_MAX};
+use crate::limits::{
+    ATTEMPT_TIMEOUT, DEADLINE_MS_MAX, FRESH_MS, LISTED_CONNECTIONS_PER_USER_DEFAULT, POD_MACHINES_MAX, ROUTE_DEADLINE,
+    UIDS_MAX,
+};
 use crate::record_index::Staleness;
 
 /// Configuration of `cinnabar edge`.
@@ -98,6 +101,13 @@ pub struct LocalConfig {
     /// the user of this process.
     #[serde(default, deserialize_with = "users::list")]
     pub secret_uids: Vec<u32>,
+    /// Connections of each user in these lists.
+    #[serde(default = "connections_per_user")]
+    pub connections_per_user_max: u32,
+}
+
+fn connections_per_user() -> u32 {
+    LISTED_CONNECTIONS_PER_USER_DEFAULT
 }
 
 /// `[machine]`
@@ -224,6 +234,9 @@ impl EdgeConfig {
             if uids.len() > UIDS_MAX {
                 return invalid(field, format!("has {} entries, may have {UIDS_MAX}", uids.len()));
             }
+        }
+        if self.local.connections_per_user_max == 0 {
+            return invalid("local.connections_per_user_max", "must be at least 1");
         }
         let StalenessConfig { head_max, remote_stale_max } = self.staleness;
         for (field, value) in [("staleness.head_max", head_max), ("staleness.remote_stale_max", remote_stale_max)] {

@@ -354,12 +354,30 @@ pub const PEER_CONNECTIONS_MAX: usize = 16_384;
 pub const PEER_CONNECTIONS_ENDING_MAX: usize = 256;
 /// Streams of all peers.
 pub const STREAMS_MAX: usize = 65_536;
-/// Connections of one user of this machine to the local socket.
+/// Connections to the local socket of one user that the configuration does not list.
 pub const LOCAL_CONNECTIONS_PER_USER_MAX: usize = 128;
 /// Connections to the local socket of users that the configuration does not list.
 pub const LOCAL_CONNECTIONS_MAX: usize = 1024;
-/// Connections to the local socket of users in its two lists: every one of them has its share.
-pub const LISTED_CONNECTIONS_MAX: usize = 2 * UIDS_MAX * LOCAL_CONNECTIONS_PER_USER_MAX;
+/// Default of `local.connections_per_user_max`, for each user in the two lists.
+pub const LISTED_CONNECTIONS_PER_USER_DEFAULT: u32 = 4096;
+/// Connections of one user above a limit that wait to get the reason; further ones are closed without it.
+pub const REFUSED_CONNECTIONS_PER_USER_MAX: usize = 16;
+/// The same for all users.
+pub const REFUSED_CONNECTIONS_MAX: usize = 256;
+/// Longest wait for a local connection's first byte, and for the rest of a request of the plain protocol.
+pub const LOCAL_REQUEST_WAIT_MAX: Duration = Duration::from_secs(5);
+/// Open requests at which a plain connection is no longer read. Those that wait for other machines leave room.
+pub const PLAIN_OPEN_MAX: usize = REMOTE_OPEN_MAX + 4096;
+/// Unsent bytes at which a plain connection is no longer read.
+pub const PLAIN_UNSENT_BYTES: usize = 32 * 1024;
+/// Size of each buffer of a quiet plain connection.
+pub const PLAIN_BUFFER_BYTES: usize = 2048;
+/// Requests of a plain connection after which other tasks run.
+pub const PLAIN_TURN_REQUESTS: usize = 8;
+/// Names in a page of certificates.
+pub const LIST_NAMES_MAX: usize = 512;
+/// Bytes after which a page of certificates takes no further name. With that name's chains, it fits into a message.
+pub const LIST_BYTES: usize = 128 * 1024;
 /// Answers that are queued for a stream's transport.
 pub const ANSWERS_QUEUED_MAX: usize = 256;
 /// Maximum time that an answer waits for space in this queue; later nobody needs it. The stream of a caller that does

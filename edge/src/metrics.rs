@@ -20,6 +20,9 @@ cinnabar_runtime::metric_names! {
     TICKET_FETCHES = "cinnabar_edge_ticket_fetches_total", describe_counter("Requests for a sibling's ticket keys");
     TICKET_RESETS = "cinnabar_edge_ticket_resets_total", describe_counter("Times that all ticket keys were dropped");
     INSECURE = "cinnabar_edge_insecure_machine_key", describe_gauge("1 while the attribute keys are in a plain file");
+    LOCAL_OPEN = "cinnabar_edge_local_connections", describe_gauge("Connections to the local socket");
+    LOCAL_REFUSED = "cinnabar_edge_local_connections_refused_total",
+        describe_counter("Connections to the local socket above a limit");
     REPORTS = "cinnabar_edge_reports_total", describe_counter("Reports to the authority");
 }
 
@@ -58,6 +61,16 @@ pub fn key_server_connection() -> Counted {
     Counted::new(&gauge!(KEY_SERVER_CONNECTIONS))
 }
 
+/// Counts a connection to the local socket until the returned value is dropped.
+pub fn local_connection(is_listed: bool) -> Counted {
+    Counted::new(&gauge!(LOCAL_OPEN, "user" => if is_listed { "listed" } else { "other" }))
+}
+
+/// The counter of connections to the local socket above a limit.
+pub fn local_connections_refused(is_listed: bool) -> Counter {
+    counter!(LOCAL_REFUSED, "user" => if is_listed { "listed" } else { "other" })
+}
+
 /// The counter of reports.
 pub fn reports(ok: bool) -> Counter {
     counter!(REPORTS, "result" => if ok { "sent" } else { "failed" })
@@ -84,6 +97,10 @@ pub fn rejected(kind: &'static str, reason: &'static str) -> Counter {
 /// Describes all metrics, and starts every counter at zero.
 pub fn describe() {
     describe_names();
+    for is_listed in [true, false] {
+        drop(local_connection(is_listed));
+        local_connections_refused(is_listed).increment(0);
+    }
     for counter in [ticket_fetches, reports, policies_opened] {
         counter(true).increment(0);
         counter(false).increment(0);

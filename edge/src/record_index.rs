@@ -582,6 +582,16 @@ impl RecordIndex {
         }
     }
 
+    /// The first `count` names after `after` that have a record, which is not verified here. Blocks.
+    ///
+    /// # Errors
+    /// [`Unusable`] if the copy cannot be used.
+    pub fn names(&self, after: &str, count: usize) -> Result<Vec<Hostname>, Unusable> {
+        self.check()?;
+        let copy = self.shared.inner.load().copy.clone();
+        scan::names(&copy, &*self.shared.clock, after, count).map_err(|error| Unusable::Store(error.to_string()))
+    }
+
     /// SHA-256 of the key authorization for a name, while the name has a usable challenge.
     ///
     /// Invariant: a challenge depends on no certificate, policy or key, so every machine has it. It is found only by

@@ -3,10 +3,13 @@
 pub mod access;
 pub mod agent;
 pub mod answers;
+pub mod catalog;
 pub mod connections;
 pub mod local;
+pub mod plain;
 pub mod rates;
 pub mod sign;
+pub mod socket;
 pub mod tickets;
 
 use std::sync::Arc;
@@ -18,8 +21,9 @@ use cinnabar_edge_api::proto::signer_server::SignerServer;
 use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::env::BoxListener;
 use cinnabar_runtime::grpc::{self, AccessLayer};
-use cinnabar_runtime::local::LocalListener;
 use cinnabar_runtime::{Acceptor, AcceptorLimits, Shutdown, Tls};
+use futures::StreamExt;
+use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 use tonic::service::{InterceptorLayer, Routes};
 
@@ -27,8 +31,8 @@ use crate::limits::{PEER_CONNECTIONS_ENDING_MAX, PEER_CONNECTIONS_MAX};
 use crate::signer::SignMetrics;
 use access::ACCESS;
 use connections::{connections, spread};
-use local::Open;
 use sign::SignService;
+use socket::Socket;
 
 /// Counts the calls that the access table refuses.
 fn refuse(metrics: SignMetrics) -> impl Fn(&'static str, String) -> Status + Clone {
@@ -80,23 +84,23 @@ pub async fn serve_peers(
         .await
 }
 
-/// Serves this machine's services on a Unix socket, until the shutdown. Connections of `listed` users are always
-/// possible. `routes` starts with [`signer`]; the caller adds the agent's calls.
+/// Serves this machine's services on a Unix socket, until the shutdown. `routes` starts with [`signer`]; the caller
+/// adds the agent's calls.
 ///
 /// # Errors
 /// An error of the transport.
 pub async fn serve_local(
     routes: Routes,
-    listener: LocalListener,
-    listed: Vec<u32>,
+    socket: Socket,
     metrics: SignMetrics,
     shutdown: Shutdown,
 ) -> Result<(), tonic::transport::Error> {
-    let open = Open::new(listed);
-    let incoming = cinnabar_runtime::local::connections(listener, move |user| open.try_admit(user));
-    grpc::server()
+    let (accepted, incoming) = tokio::sync::mpsc::unbounded_channel();
+    let incoming = UnboundedReceiverStream::new(incoming).map(Ok::<_, std::io::Error>);
+    let stop = shutdown.clone();
+    let serving = grpc::server()
         .layer(AccessLayer::new(ACCESS, refuse(metrics)))
         .add_routes(routes)
-        .serve_with_incoming_shutdown(incoming, async move { shutdown.wait().await })
-        .await
+        .serve_with_incoming_shutdown(incoming, async move { stop.wait().await });
+    tokio::join!(serving, shutdown.run_or_stop(socket.accept(accepted, &shutdown))).0
 }

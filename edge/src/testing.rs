@@ -44,6 +44,7 @@ use crate::record_index::{CertRef, CertView, Holder, Holders, MachineView};
 use crate::router::{Peers, Router, RouterConfig};
 use crate::server::rates::{Rates, SignRates};
 use crate::server::sign::{Keys, Records, SignParams, SignService};
+use crate::server::socket::Socket;
 use crate::server::{serve_local, serve_peers, signer};
 use crate::signer::{SignMetrics, Signer, SigningKey};
 
@@ -480,7 +481,12 @@ impl Build<'_> {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("edge.sock");
         let listener = UnixListener::bind(&socket).unwrap().into();
-        tokio::spawn(serve_local(Routes::new(signer(service.clone())), listener, uids, metrics, shutdown.clone()));
+        tokio::spawn(serve_local(
+            Routes::new(signer(service.clone())),
+            Socket::grpc(listener, uids),
+            metrics,
+            shutdown.clone(),
+        ));
         let local = EdgeClient::new(&socket);
         let _directory = directory;
         Node { machine, data_center, address, socket, service, router, records, keys, shutdown, tls, local, _directory }

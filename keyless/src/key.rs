@@ -15,7 +15,7 @@ use aws_lc_rs::signature::{
 use cinnabar_edge_api::{Hash, Input, Scheme};
 
 pub use self::parse::{KeyFormat, ParseError};
-use crate::operation::KeyKind;
+use crate::operation::{KeyKind, Operation};
 
 /// Reason why a key cannot sign.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -118,6 +118,12 @@ impl SigningKey {
                 };
                 Ok(signature.map_err(library)?.as_ref().to_vec())
             }
+            // TLS 1.2 permits any hash on any curve.
+            (Self::P256(_) | Self::P384(_), _) if scheme.is_ecdsa() && matches!(input, Input::Message(_)) => {
+                let fitted = Operation::new(scheme, input).for_key(self.kind());
+                let (scheme, digest) = fitted.map_err(|_| KeyError::Scheme)?;
+                self.sign(scheme, &digest)
+            }
             (Self::Ed25519(key), Scheme::Ed25519) => match input {
                 Input::Message(message) => Ok(key.try_sign(message).map_err(library)?.as_ref().to_vec()),
                 Input::Digest(_) => Err(KeyError::Scheme),
@@ -145,6 +151,8 @@ impl SigningKey {
 /// Is this a signature of `payload`: a digest, or for Ed25519 the message? A faulty RSA signature can reveal the key,
 /// so no visitor may see one.
 pub fn verifies(public_key: &[u8], scheme: Scheme, payload: &[u8], signed: &[u8]) -> bool {
+    // The length of a point, uncompressed or compressed, tells its curve.
+    let is_p256 = matches!(public_key.len(), 65 | 33);
     let (algorithm, hash): (&'static dyn VerificationAlgorithm, _) = match scheme {
         Scheme::RsaPkcs1Sha256 => (&signature::RSA_PKCS1_2048_8192_SHA256, &SHA256),
         Scheme::RsaPkcs1Sha384 => (&signature::RSA_PKCS1_2048_8192_SHA384, &SHA384),
@@ -152,8 +160,12 @@ pub fn verifies(public_key: &[u8], scheme: Scheme, payload: &[u8], signed: &[u8]
         Scheme::RsaPssRsaeSha256 => (&signature::RSA_PSS_2048_8192_SHA256, &SHA256),
         Scheme::RsaPssRsaeSha384 => (&signature::RSA_PSS_2048_8192_SHA384, &SHA384),
         Scheme::RsaPssRsaeSha512 => (&signature::RSA_PSS_2048_8192_SHA512, &SHA512),
-        Scheme::EcdsaSecp256r1Sha256 => (&signature::ECDSA_P256_SHA256_ASN1, &SHA256),
+        Scheme::EcdsaSecp256r1Sha256 if is_p256 => (&signature::ECDSA_P256_SHA256_ASN1, &SHA256),
+        Scheme::EcdsaSecp256r1Sha256 => (&signature::ECDSA_P384_SHA256_ASN1, &SHA256),
+        Scheme::EcdsaSecp384r1Sha384 if is_p256 => (&signature::ECDSA_P256_SHA384_ASN1, &SHA384),
         Scheme::EcdsaSecp384r1Sha384 => (&signature::ECDSA_P384_SHA384_ASN1, &SHA384),
+        Scheme::EcdsaSecp521r1Sha512 if is_p256 => (&signature::ECDSA_P256_SHA512_ASN1, &SHA512),
+        Scheme::EcdsaSecp521r1Sha512 => (&signature::ECDSA_P384_SHA512_ASN1, &SHA512),
         Scheme::Ed25519 => {
             return UnparsedPublicKey::new(&signature::ED25519, public_key).verify(payload, signed).is_ok();
         }

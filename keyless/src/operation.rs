@@ -54,7 +54,6 @@ impl Operation {
     pub fn parse(opcode: u8, payload: Bytes) -> Result<Self, ErrorCode> {
         let digest_bytes = match opcode {
             opcode::SUCCESS | opcode::PONG | opcode::ERROR => return Err(ErrorCode::UnexpectedOpcode),
-            opcode::ECDSA_SHA512 => Hash::Sha512.bytes(),
             _ => scheme_of(opcode).ok_or(ErrorCode::BadOpcode)?.hash().bytes(),
         };
         if digest_bytes.is_some_and(|bytes| bytes != payload.len()) {
@@ -121,6 +120,7 @@ fn opcode_of(scheme: Scheme) -> u8 {
         Scheme::RsaPkcs1Sha512 => opcode::RSA_PKCS1_SHA512,
         Scheme::EcdsaSecp256r1Sha256 => opcode::ECDSA_SHA256,
         Scheme::EcdsaSecp384r1Sha384 => opcode::ECDSA_SHA384,
+        Scheme::EcdsaSecp521r1Sha512 => opcode::ECDSA_SHA512,
         Scheme::RsaPssRsaeSha256 => opcode::RSA_PSS_SHA256,
         Scheme::RsaPssRsaeSha384 => opcode::RSA_PSS_SHA384,
         Scheme::RsaPssRsaeSha512 => opcode::RSA_PSS_SHA512,

@@ -56,7 +56,7 @@ pub fn sign(command: &Sign, format: Format) -> Result<(), CliError> {
         let found = command.local.answer(edge.certificates(&command.hostname)).await?;
         let kind = match command.scheme {
             Scheme::Ed25519 => proto::KeyKind::Ed25519,
-            Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp384r1Sha384 => proto::KeyKind::Ecdsa,
+            scheme if scheme.is_ecdsa() => proto::KeyKind::Ecdsa,
             _ => proto::KeyKind::Rsa,
         };
         let certificate = found.into_iter().find(|certificate| certificate.kind() == kind).ok_or_else(|| {

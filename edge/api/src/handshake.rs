@@ -6,6 +6,8 @@
 //! them; docs/adr/0019 has the rates, and the terminator's remedy.
 //! Source: RFC 8446 section 4.4.3 (CertificateVerify), RFC 8422 section 5.4 (ServerKeyExchange).
 
+use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1, ParsedPublicKey};
+
 use crate::scheme::Scheme;
 
 /// The text between the 64 spaces and the transcript hash of a TLS 1.3 server.
@@ -41,11 +43,16 @@ pub fn check(scheme: Scheme, message: &[u8]) -> Result<Version, &'static str> {
         let is_pkcs1 = matches!(scheme, Scheme::RsaPkcs1Sha256 | Scheme::RsaPkcs1Sha384 | Scheme::RsaPkcs1Sha512);
         return if is_pkcs1 { Err("TLS 1.3 does not sign with PKCS #1 v1.5") } else { Ok(Version::Tls13) };
     }
-    // named_curve, the group, the length of the point, and the point: X25519, or uncompressed on P-256 or P-384.
+    // named_curve, the group, the length of the point, and the point: X25519, X448, or uncompressed on a NIST curve.
     let is_key_exchange = match rest {
         [3, 0, 29, 32, point @ ..] => point.len() == 32,
+        [3, 0, 30, 56, point @ ..] => point.len() == 56,
         [3, 0, 23, 65, 4, point @ ..] => point.len() == 64,
         [3, 0, 24, 97, 4, point @ ..] => point.len() == 96,
+        // On its curve, this point leaves the caller fewer bytes to choose than that of P-384.
+        [3, 0, 25, 133, point @ ..] => {
+            point.len() == 133 && point[0] == 4 && ParsedPublicKey::new(&ECDSA_P521_SHA512_ASN1, point).is_ok()
+        }
         _ => false,
     };
     if !is_key_exchange {

@@ -5,6 +5,7 @@
 //! - [`rejection`]: the reason why there is no signature, the same for a call and a stream.
 //! - [`scheme`]: the signature schemes.
 //! - [`client`]: the client for local services.
+//! - [`plain`]: the frames of the protocol for local services without gRPC.
 //! - [`trace`]: traces of sampled requests, and their export.
 //! - [`terminator`]: the configuration file of the machine's terminator.
 //! - [`limits`]: all limits.
@@ -15,6 +16,7 @@
 pub mod client;
 pub mod handshake;
 pub mod limits;
+pub mod plain;
 pub mod rejection;
 pub mod request;
 pub mod scheme;

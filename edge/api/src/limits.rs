@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// Largest message, in bytes: enough for a certificate chain of each kind of key.
 pub const MESSAGE_BYTES_MAX: usize = 256 * 1024;
+/// Largest request of the plain protocol, in bytes.
+pub const PLAIN_REQUEST_BYTES_MAX: usize = 32 * 1024;
+/// Largest response of the plain protocol, in bytes.
+pub const PLAIN_RESPONSE_BYTES_MAX: usize = 1024 * 1024;
 /// Largest input that is hashed before it is signed, in bytes.
 pub const INPUT_BYTES_MAX: usize = 16 * 1024;
 /// Length of a SHA-256 hash, in bytes.
@@ -37,5 +41,5 @@ pub const TICKET_KEYS_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest simulated round trip.
 pub const DISTANCE_MAX: Duration = Duration::from_secs(2);
 
-const _: () = assert!(INPUT_BYTES_MAX < MESSAGE_BYTES_MAX);
+const _: () = assert!(INPUT_BYTES_MAX < PLAIN_REQUEST_BYTES_MAX && PLAIN_REQUEST_BYTES_MAX < MESSAGE_BYTES_MAX);
 const _: () = assert!(BUDGET_DEFAULT.as_millis() < BUDGET_MAX.as_millis());

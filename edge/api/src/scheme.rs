@@ -13,6 +13,8 @@ pub enum Scheme {
     RsaPkcs1Sha512 = 0x0601,
     EcdsaSecp256r1Sha256 = 0x0403,
     EcdsaSecp384r1Sha384 = 0x0503,
+    /// Only in TLS 1.2, where it names no curve: there are no P-521 keys.
+    EcdsaSecp521r1Sha512 = 0x0603,
     RsaPssRsaeSha256 = 0x0804,
     RsaPssRsaeSha384 = 0x0805,
     RsaPssRsaeSha512 = 0x0806,
@@ -44,12 +46,13 @@ impl Hash {
 
 impl Scheme {
     /// Every scheme.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::RsaPkcs1Sha256,
         Self::RsaPkcs1Sha384,
         Self::RsaPkcs1Sha512,
         Self::EcdsaSecp256r1Sha256,
         Self::EcdsaSecp384r1Sha384,
+        Self::EcdsaSecp521r1Sha512,
         Self::RsaPssRsaeSha256,
         Self::RsaPssRsaeSha384,
         Self::RsaPssRsaeSha512,
@@ -66,12 +69,17 @@ impl Scheme {
         Self::ALL.into_iter().find(|scheme| u32::from(scheme.code()) == code)
     }
 
+    /// Is it a scheme of ECDSA?
+    pub const fn is_ecdsa(self) -> bool {
+        matches!(self, Self::EcdsaSecp256r1Sha256 | Self::EcdsaSecp384r1Sha384 | Self::EcdsaSecp521r1Sha512)
+    }
+
     /// The hash function.
     pub const fn hash(self) -> Hash {
         match self {
             Self::RsaPkcs1Sha256 | Self::EcdsaSecp256r1Sha256 | Self::RsaPssRsaeSha256 => Hash::Sha256,
             Self::RsaPkcs1Sha384 | Self::EcdsaSecp384r1Sha384 | Self::RsaPssRsaeSha384 => Hash::Sha384,
-            Self::RsaPkcs1Sha512 | Self::RsaPssRsaeSha512 => Hash::Sha512,
+            Self::RsaPkcs1Sha512 | Self::EcdsaSecp521r1Sha512 | Self::RsaPssRsaeSha512 => Hash::Sha512,
             Self::Ed25519 => Hash::None,
         }
     }
@@ -84,6 +92,7 @@ impl Scheme {
             Self::RsaPkcs1Sha512 => "rsa_pkcs1_sha512",
             Self::EcdsaSecp256r1Sha256 => "ecdsa_secp256r1_sha256",
             Self::EcdsaSecp384r1Sha384 => "ecdsa_secp384r1_sha384",
+            Self::EcdsaSecp521r1Sha512 => "ecdsa_secp521r1_sha512",
             Self::RsaPssRsaeSha256 => "rsa_pss_rsae_sha256",
             Self::RsaPssRsaeSha384 => "rsa_pss_rsae_sha384",
             Self::RsaPssRsaeSha512 => "rsa_pss_rsae_sha512",

@@ -1,9 +1,10 @@
-//! Reads every record of the copy at one index, on several threads.
+//! Reads every record of the copy at one index, on several threads; or a page of its host names.
 //!
 //! Flow: a pass over the keys divides them into ranges; then threads read the values of one range after the other.
 //! Most of the time goes into reading the certificates' values and comparing them with their digests.
 
 use bytes::Bytes;
+use cinnabar_authority_api::{Hostname, Kind, RecordKey};
 use cinnabar_kv::state::scan::{ScanError, ScanId};
 use cinnabar_kv::state::{Record, State};
 use cinnabar_kv_api::limits::SCAN_BYTES_MAX;
@@ -25,6 +26,26 @@ pub(super) fn filter_map<T: Send>(
     let (index, ranges) = scan.ranges()?;
     let read = map_in_parallel(&ranges, READERS_MAX, |range| scan.read(range, &map));
     Ok((index, read.into_iter().collect::<Result<_, _>>()?))
+}
+
+/// The first `count` host names after `after` that have a key in the copy, in order. No value is read.
+pub(super) fn names(copy: &State, clock: &dyn Clock, after: &str, count: usize) -> Result<Vec<Hostname>, ScanError> {
+    let scan = Scan { copy, clock, id: copy.open_scan(clock.unix_ms())? };
+    let prefix = Kind::Sni.prefix();
+    let (mut names, mut after) = (Vec::new(), Bytes::from(format!("{prefix}{after}")));
+    loop {
+        let page =
+            copy.scan_keys(scan.id, clock.unix_ms(), prefix.as_bytes(), &after, count - names.len(), usize::MAX)?;
+        for (key, _) in page.records {
+            if let Ok(RecordKey::Sni(name)) = RecordKey::parse(&key) {
+                names.push(name);
+            }
+            after = key;
+        }
+        if page.done || names.len() == count {
+            return Ok(names);
+        }
+    }
 }
 
 /// A number of records that follow a key.

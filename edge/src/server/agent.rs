@@ -6,12 +6,10 @@
 
 use std::sync::Arc;
 
-use cinnabar_authority_api::records::{KeyKind, TlsVersion};
-use cinnabar_authority_api::{Hostname, SecretName, ZoneId, canary};
+use cinnabar_authority_api::{SecretName, ZoneId};
 use cinnabar_edge_api::limits::MESSAGE_BYTES_MAX;
 use cinnabar_edge_api::proto;
 use cinnabar_edge_api::proto::agent_server::{Agent, AgentServer};
-use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Rejection, micros};
 use cinnabar_kv::replica::Replica;
 use cinnabar_runtime::Shutdown;
@@ -19,6 +17,7 @@ use futures::StreamExt;
 use futures::stream::BoxStream;
 use tonic::{Request, Response, Status};
 
+use super::catalog::{Catalog, hostname};
 use super::local::check_user;
 use super::sign::SignService;
 use crate::distance::Distances;
@@ -31,6 +30,7 @@ use crate::signer::metrics::SignPath;
 #[allow(missing_docs, reason = "the names are the types'")]
 pub struct AgentService {
     pub record_index: RecordIndex,
+    pub catalog: Arc<Catalog>,
     pub keyring: Keyring,
     pub router: Arc<Router>,
     pub sign: Arc<SignService>,
@@ -91,70 +91,21 @@ impl AgentService {
     }
 }
 
-/// Parses a hostname as TLS clients write it: in upper or lower case, perhaps with a dot at the end.
-fn hostname(text: &str) -> Result<Hostname, Status> {
-    let lower = text.trim_end_matches('.').to_ascii_lowercase();
-    lower.parse().map_err(|error| Status::invalid_argument(format!("hostname: {error}")))
-}
-
-fn certificate(serves: &Hostname, view: &CertRef) -> proto::Certificate {
-    let record = &view.cert;
-    let kind = match record.key_type.kind() {
-        KeyKind::Ecdsa => proto::KeyKind::Ecdsa,
-        KeyKind::Rsa => proto::KeyKind::Rsa,
-        KeyKind::Ed25519 => proto::KeyKind::Ed25519,
-    };
-    proto::Certificate {
-        zone: record.zone.to_string(),
-        id: record.id.to_string(),
-        version: record.version(),
-        kind: kind.into(),
-        chain: record.chain.clone(),
-        spki_sha256: record.spki_sha256.to_vec().into(),
-        serves: serves.to_string(),
-        alpn: Vec::from_iter(record.tls.http2.then(|| "h2".to_owned())),
-        min_tls_version: match record.tls.min_tls_version {
-            TlsVersion::Tls12 => 0x0303,
-            TlsVersion::Tls13 => 0x0304,
-        },
-        // With the shared keys, a machine that `served_by` leaves out could resume the certificate's sessions.
-        shares_tickets: view.served_by.is_none(),
-    }
-}
-
 #[tonic::async_trait]
 impl Agent for AgentService {
     async fn certificates(
         &self,
         request: Request<proto::CertificatesRequest>,
     ) -> Result<Response<proto::CertificatesResponse>, Status> {
-        let hostname = hostname(&request.get_ref().hostname)?;
-        if request.get_ref().acme_challenge {
-            let acme_digest = self.record_index.challenge(&hostname).map(Vec::from).unwrap_or_default().into();
-            return Ok(Response::new(proto::CertificatesResponse { certificates: Vec::new(), acme_digest }));
-        }
-        let certificates = match self.record_index.serving(&hostname) {
-            // Visitors must not be able to use up the rate limits of canaries.
-            Ok(_) if canary::is_reserved(&hostname) => Vec::new(),
-            Ok(found) => found.iter().map(|(serves, view)| certificate(serves, view)).collect(),
-            Err(error) => {
-                let rejection = Rejection::from(error.clone());
-                // A missing certificate is a normal answer; a certificate that must not be used is a rejection.
-                if matches!(rejection.code, RejectionCode::Stale | RejectionCode::NotPermitted) || error.is_rejection()
-                {
-                    return Err(rejection.into());
-                }
-                Vec::new()
-            }
-        };
-        Ok(Response::new(proto::CertificatesResponse { certificates, ..Default::default() }))
+        Ok(Response::new(self.catalog.certificates(request.get_ref())?))
     }
 
     async fn list_certificates(
         &self,
-        _: Request<proto::ListCertificatesRequest>,
+        request: Request<proto::ListCertificatesRequest>,
     ) -> Result<Response<proto::ListCertificatesResponse>, Status> {
-        Err(Status::unimplemented("ListCertificates"))
+        let user = check_user(&request, self.sign.uids())?;
+        Ok(Response::new(self.catalog.list(user, request.into_inner()).await?))
     }
 
     type WatchCertificatesStream = BoxStream<'static, Result<proto::CertificatesChanged, Status>>;
@@ -163,9 +114,9 @@ impl Agent for AgentService {
         &self,
         request: Request<proto::WatchCertificatesRequest>,
     ) -> Result<Response<Self::WatchCertificatesStream>, Status> {
-        self.sign.caller(&request)?;
+        check_user(&request, self.sign.uids())?;
         let shutdown = self.shutdown.clone();
-        let notices = self.record_index.notices().take_until(async move { shutdown.wait().await });
+        let notices = self.catalog.watch().take_until(async move { shutdown.wait().await });
         Ok(Response::new(notices.map(Ok).boxed()))
     }
 
@@ -182,7 +133,7 @@ impl Agent for AgentService {
         &self,
         request: Request<proto::ExplainRequest>,
     ) -> Result<Response<proto::ExplainResponse>, Status> {
-        let hostname = hostname(&request.into_inner().hostname)?;
+        let hostname = hostname(&request.into_inner().hostname).map_err(Status::invalid_argument)?;
         let (certificates, problem) = match self.record_index.serving(&hostname) {
             Ok(found) => (found.iter().map(|(_, view)| self.explained(view)).collect(), String::new()),
             Err(error) => (Vec::new(), error.to_string()),

@@ -198,6 +198,21 @@ impl SignService {
         self.signed[path as usize].load(Ordering::Relaxed)
     }
 
+    /// Users of this machine who may request signatures.
+    pub fn uids(&self) -> &[u32] {
+        &self.params.uids
+    }
+
+    /// Makes one signature for a caller who was checked, outside of a stream.
+    ///
+    /// # Errors
+    /// The rejection for the caller.
+    pub(super) async fn sign_one(&self, caller: Caller, message: proto::SignRequest) -> Result<Signature, Rejection> {
+        let arrived = self.params.clock.now();
+        let mut permit = self.permit(&caller, None, message.scheme)?;
+        self.sign_for(&caller, message, arrived, &mut permit).await
+    }
+
     /// The caller at the other end of a request's connection.
     ///
     /// # Errors
@@ -526,20 +541,26 @@ fn check_shape(cert: &CertView, request: &SignRequest) -> Result<(), Rejection> 
     if cert.cert.spki_sha256 != request.spki_sha256 {
         return refuse(RejectionCode::UnknownCertificate, "the certificate has another public key now");
     }
-    let is_tls12 = |message: &[u8]| handshake::check(request.scheme, message) == Ok(handshake::Version::Tls12);
+    let is_tls12 = || match &request.input {
+        Input::Message(message) => handshake::check(request.scheme, message) == Ok(handshake::Version::Tls12),
+        Input::Digest(_) => false,
+    };
     // The requester chooses most bytes of this message, so a site without TLS 1.2 does not take the risk.
-    if cert.cert.tls.min_tls_version == TlsVersion::Tls13 && matches!(&request.input, Input::Message(m) if is_tls12(m))
-    {
+    if cert.cert.tls.min_tls_version == TlsVersion::Tls13 && is_tls12() {
         return refuse(RejectionCode::BadScheme, "message: the site does not allow TLS 1.2");
     }
     if fits(cert.cert.key_type, request.scheme) {
+        return Ok(());
+    }
+    // In TLS 1.2, an ECDSA scheme names only the hash: RFC 5246 section 7.4.1.4.1.
+    if request.scheme.is_ecdsa() && matches!(cert.cert.key_type, KeyType::P256 | KeyType::P384) && is_tls12() {
         return Ok(());
     }
     let problem = format!("scheme: {} is not for {}", request.scheme, cert.cert.key_type);
     refuse(RejectionCode::BadScheme, problem)
 }
 
-/// Does a scheme fit a kind of key? RFC 8446 section 4.2.3: each curve has one hash.
+/// Does a scheme fit a kind of key in every TLS version? RFC 8446 section 4.2.3: each curve has one hash.
 pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
     use Scheme::{
         EcdsaSecp256r1Sha256, EcdsaSecp384r1Sha384, Ed25519, RsaPkcs1Sha256, RsaPkcs1Sha384, RsaPkcs1Sha512,
@@ -551,6 +572,7 @@ pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
         }
         EcdsaSecp256r1Sha256 => matches!(key, KeyType::P256),
         EcdsaSecp384r1Sha384 => matches!(key, KeyType::P384),
+        Scheme::EcdsaSecp521r1Sha512 => false,
         Ed25519 => matches!(key, KeyType::Ed25519),
     }
 }
@@ -558,14 +580,11 @@ pub const fn fits(key: KeyType, scheme: Scheme) -> bool {
 #[tonic::async_trait]
 impl SignerRpc for SignService {
     async fn sign(&self, request: Request<proto::SignRequest>) -> Result<Response<Signature>, Status> {
-        let arrived = self.params.clock.now();
         let caller = self.caller(&request)?;
         if let Some(connection) = request.extensions().get::<PeerPermit>() {
             connection.renew();
         }
-        let message = request.into_inner();
-        let mut permit = self.permit(&caller, None, message.scheme)?;
-        Ok(Response::new(self.sign_for(&caller, message, arrived, &mut permit).await?))
+        Ok(Response::new(self.sign_one(caller, request.into_inner()).await?))
     }
 
     type SignStreamStream = Answers<Answered>;

@@ -14,6 +14,7 @@ use super::*;
 use crate::fixture::{NOW_MS, World};
 use crate::limits::{TICKET_AHEAD_MS, TICKET_HOUR_MS, TICKET_KEYS_PER_HOUR_MAX};
 use crate::server::serve_local;
+use crate::server::socket::Socket;
 use crate::server::tickets::TicketService;
 use crate::signer::SignMetrics;
 use crate::testing::Cluster;
@@ -256,7 +257,7 @@ async fn only_listed_users_get_keys_and_each_change_is_pushed() {
         let socket = directory.path().join(listed.to_string());
         let routes = Routes::new(TicketService::server(node.tickets.clone(), vec![listed], shutdown.clone()));
         let listener = tokio::net::UnixListener::bind(&socket).unwrap().into();
-        tokio::spawn(serve_local(routes, listener, vec![listed], SignMetrics::new(), shutdown.clone()));
+        tokio::spawn(serve_local(routes, Socket::grpc(listener, vec![listed]), SignMetrics::new(), shutdown.clone()));
         EdgeClient::new(&socket).tickets().watch(proto::WatchTicketKeysRequest {}).await
     };
     assert_eq!(watch(user + 1).await.err().map(|status| status.code()), Some(Code::PermissionDenied));

@@ -117,7 +117,7 @@ impl TokenKey {
                 let s_len = digest.len().try_into().ok()?;
                 self.call(&Mechanism::RsaPkcsPss(PkcsPssParams { hash_alg, mgf, s_len }), digest)
             }
-            Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp384r1Sha384 => {
+            Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp384r1Sha384 | Scheme::EcdsaSecp521r1Sha512 => {
                 let both = self.call(&Mechanism::Ecdsa, digest)?;
                 let (r, s) = both.split_at(both.len() / 2);
                 Some(integers(r, s))

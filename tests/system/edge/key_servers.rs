@@ -165,7 +165,7 @@ async fn a_pkcs11_token_signs_with_every_scheme_of_its_keys() {
         let public_key = match scheme {
             Scheme::Ed25519 => continue,
             Scheme::EcdsaSecp256r1Sha256 => keys[1].der_bytes(),
-            Scheme::EcdsaSecp384r1Sha384 => keys[2].der_bytes(),
+            Scheme::EcdsaSecp384r1Sha384 | Scheme::EcdsaSecp521r1Sha512 => keys[2].der_bytes(),
             _ => keys[0].der_bytes(),
         };
         let operation = Operation::new(scheme, &Input::Message("a handshake".into()));

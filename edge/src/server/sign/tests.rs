@@ -120,7 +120,7 @@ fn a_scheme_fits_one_kind_of_key() {
     let kinds = [KeyType::Rsa(2048), KeyType::P256, KeyType::P384, KeyType::Ed25519];
     for scheme in Scheme::ALL {
         let fitting = kinds.into_iter().filter(|kind| fits(*kind, scheme)).count();
-        assert_eq!(fitting, 1, "{scheme}");
+        assert_eq!(fitting, usize::from(scheme != Scheme::EcdsaSecp521r1Sha512), "{scheme}");
     }
 }
 

@@ -159,7 +159,7 @@ async fn an_abandoned_request_is_not_signed_and_shutdown_answers_the_rest() {
     first.await.unwrap();
     kept.await.unwrap();
 
-    let other = Work { scheme: Scheme::EcdsaSecp384r1Sha384, ..bench.work(&bench.p256, Lane::Local) };
+    let other = Work { scheme: Scheme::Ed25519, ..bench.work(&bench.p256, Lane::Local) };
     assert_eq!(bench.signer.sign(other).await.unwrap_err().code, RejectionCode::BadScheme);
 
     let first = bench.occupied().await;

@@ -121,7 +121,7 @@ async fn every_scheme_is_signed_over_tls_12_and_13() {
         let client = client(home.connect(address, version, Some(&home.client)).await.unwrap());
         for scheme in Scheme::ALL {
             let key = match scheme {
-                Scheme::EcdsaSecp256r1Sha256 => &p256,
+                Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp521r1Sha512 => &p256,
                 Scheme::EcdsaSecp384r1Sha384 => &p384,
                 Scheme::Ed25519 => &ed25519,
                 _ => &rsa,

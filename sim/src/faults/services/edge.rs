@@ -114,7 +114,12 @@ impl Edge {
             trace_collector: None,
             replica,
             signer: SignerConfig { listen: ([0, 0, 0, 0], PORT).into(), advertise: Some(signer_address(host)) },
-            local: LocalConfig { socket: file("sign.sock"), allow_uids: Vec::new(), secret_uids: Vec::new() },
+            local: LocalConfig {
+                socket: file("sign.sock"),
+                allow_uids: Vec::new(),
+                secret_uids: Vec::new(),
+                connections_per_user_max: 128,
+            },
             keyless: Default::default(),
             machine: MachineConfig { trust: None, sealing_key: Some(file("sealing")), insecure_machine_key: false },
             authority: AuthorityConfig { address: authority_address(config.authority()) },

@@ -17,6 +17,7 @@ use cinnabar_edge::record_index::{CertRef, CertView, Holder, Holders, MachineVie
 use cinnabar_edge::router::{Peers, Router, RouterConfig};
 use cinnabar_edge::server::rates::{Rates, SignRates};
 use cinnabar_edge::server::sign::{Keys, Records, SignParams, SignService};
+use cinnabar_edge::server::socket::Socket;
 use cinnabar_edge::server::{serve_local, serve_peers, signer};
 use cinnabar_edge::signer::{SignMetrics, Signer, SigningKey};
 use cinnabar_edge_api::client::EdgeClient;
@@ -183,7 +184,7 @@ impl Inside {
         let shown = material.customers.iter().map(|customer| (customer.hostname, customer.shown.clone())).collect();
         let routes = Routes::new(signer(service)).add_service(AgentServer::new(Names { me: name.to_owned(), shown }));
         let (listener, listed) = (UnixListener::bind(&socket)?.into(), vec![rustix::process::getuid().as_raw()]);
-        tokio::spawn(serve_local(routes, listener, listed, metrics, shutdown.clone()));
+        tokio::spawn(serve_local(routes, Socket::grpc(listener, listed), metrics, shutdown.clone()));
         tokio::spawn(router.clone().run(shutdown));
         Ok(Self { address, socket, facts, router, distances })
     }
