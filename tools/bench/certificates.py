@@ -57,13 +57,14 @@ def inventory(machines):
 class Process:
     """A server that runs until the end of a `with`. `ready_s` is the time until it answered `probe` with 200."""
 
-    def __init__(self, command, log, admin=None, probe="/readyz"):
-        self.command, self.log, self.admin, self.probe = command, log, admin, probe
+    def __init__(self, command, log, admin=None, probe="/readyz", **options):
+        self.command, self.log, self.admin, self.probe, self.options = command, log, admin, probe, options
 
     def __enter__(self):
         self.began = time.monotonic()
-        with open(self.log, "w") as log:
-            self.child = subprocess.Popen(self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
+        with open(self.log, "a") as log:
+            streams = {"stdin": subprocess.DEVNULL, "stdout": log, "stderr": log}
+            self.child = subprocess.Popen(self.command, **streams, **self.options)
         try:
             wait_for(self.log.stem, lambda: self.admin is None or self.answers())
         except BaseException:
@@ -114,9 +115,9 @@ class Process:
 class System:
     """One voter, the authority and an edge node of one build."""
 
-    def __init__(self, programs, directory):
+    def __init__(self, programs, directory, addresses=free_addresses):
         self.programs, self.dir = programs, directory
-        self.store, self.members, self.customers, self.copy, self.signer, *admins = free_addresses(8)
+        self.store, self.members, self.customers, self.copy, self.signer, *admins = addresses(8)
         self.admins = dict(zip(["voter", "authority", "edge"], admins))
         self.passphrase = ["--passphrase-file", self.write("passphrase", "a passphrase for a benchmark")]
         self.run("cinnabar", "pki", "init", "--cluster", "bench", "--out", directory / "ca")
