@@ -110,6 +110,18 @@ test-docs: ## run the shell lines of the pages and the expressions of the dashbo
 	@scripts/setup docs
 	@python3 -B tests/examples $(or $(BIN),target/debug/cinnabar)
 
+.PHONY: test-servers demo-servers for-servers
+test-servers: for-servers ## nginx, HAProxy, Apache and Go with real edge nodes; FILTER=TEXT selects; BIN=FILE as for demo
+	@python3 -B tests/servers $(or $(BIN),target/debug/cinnabar) $(if $(FILTER),-k '$(FILTER)')
+
+demo-servers: for-servers ## Debian's nginx and HAProxy serve with a key that they never see; CHECK=1 checks and stops
+	@python3 -B tests/servers/demo.py $(or $(BIN),target/debug/cinnabar) $(if $(CHECK),--check)
+
+for-servers:
+	@scripts/setup servers
+	@$(if $(BIN),,$(CARGO) build $(PACKAGES) --bins --lib)
+	@$(MAKE) --no-print-directory nginx-module
+
 .PHONY: test-console
 test-console: ## test the web console in Chromium, against a demonstration; BIN=FILE as for demo
 	@$(if $(BIN),,$(BUILD))
