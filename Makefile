@@ -10,7 +10,7 @@ SECS ?= 60
 TARGET ?= policy public_key system_secret_key attribute_key ciphertext changed_ciphertext wrapped_key \
     sealed_file \
     log_file log_entry value_file sstable value_cache frame snapshot_file resp table config \
-    record record_key upload_pem schema policy_text token issuer_call
+    record record_key upload_pem schema policy_text token issuer_call plain
 
 # Power cuts that `make powercut` makes; SEED repeats a run.
 CUTS ?= 200

@@ -110,6 +110,7 @@ fn is_asn1(message: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::signature::{ECDSA_P521_SHA512_ASN1_SIGNING, EcdsaKeyPair, KeyPair};
     use proptest::prelude::*;
 
     use super::*;
@@ -127,6 +128,22 @@ mod tests {
         }
         for (params, bytes) in [(&[3, 0, 29, 32][..], 32), (&[3, 0, 23, 65, 4], 64), (&[3, 0, 24, 97, 4], 96)] {
             assert_eq!(check(Scheme::RsaPkcs1Sha256, &key_exchange(params, bytes)), Ok(Version::Tls12));
+        }
+    }
+
+    #[test]
+    fn the_longest_point_must_be_on_its_curve_and_new_lengths_hide_no_other_format() {
+        let key = EcdsaKeyPair::generate(&ECDSA_P521_SHA512_ASN1_SIGNING).unwrap();
+        let p521 = [&[7; 64][..], &[3, 0, 25, 133], key.public_key().as_ref()].concat();
+        let mut chosen = p521.clone();
+        chosen[200] ^= 1;
+        assert!(check(ECDSA, &chosen).is_err());
+        for (good, head) in [(p521, &[0x30, 0x81, 198][..]), (key_exchange(&[3, 0, 30, 56], 56), &[0x30, 122])] {
+            assert_eq!(check(ECDSA, &good), Ok(Version::Tls12));
+            let with = |head: &[u8]| [head, &good[head.len()..]].concat();
+            for bad in [with(head), with(b"eyJhbGciOiJFUzI1NiJ9"), [&good[..], &[0]].concat(), good[..123].to_vec()] {
+                assert!(check(ECDSA, &bad).is_err(), "{bad:?}");
+            }
         }
     }
 

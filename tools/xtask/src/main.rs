@@ -238,7 +238,7 @@ fn crates_depend_only_on_lower_layers(found: &mut Vec<String>) {
 /// The fuzzers are outside the workspace, so no other command updates their lock files.
 fn the_fuzzers_lock_files_list_the_dependencies_of_our_crates(found: &mut Vec<String>) {
     let crates = crates();
-    for path in ["abe/fuzz/Cargo.lock", "authority/fuzz/Cargo.lock", "kv/fuzz/Cargo.lock"] {
+    for path in ["abe/fuzz/Cargo.lock", "authority/fuzz/Cargo.lock", "edge/api/fuzz/Cargo.lock", "kv/fuzz/Cargo.lock"] {
         for package in table(path)["package"].as_array().unwrap() {
             let name = package["name"].as_str().unwrap();
             let Some((_, manifest)) = crates.get(name) else { continue };

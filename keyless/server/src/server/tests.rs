@@ -119,10 +119,10 @@ async fn every_scheme_is_signed_over_tls_12_and_13() {
     let address = home.start();
     for version in [&TLS12, &TLS13] {
         let client = client(home.connect(address, version, Some(&home.client)).await.unwrap());
-        for scheme in Scheme::ALL {
+        // TLS 1.2 permits any hash on any curve.
+        for (scheme, curve) in Scheme::ALL.into_iter().flat_map(|scheme| [(scheme, &p256), (scheme, &p384)]) {
             let key = match scheme {
-                Scheme::EcdsaSecp256r1Sha256 | Scheme::EcdsaSecp521r1Sha512 => &p256,
-                Scheme::EcdsaSecp384r1Sha384 => &p384,
+                _ if scheme.is_ecdsa() => curve,
                 Scheme::Ed25519 => &ed25519,
                 _ => &rsa,
             };

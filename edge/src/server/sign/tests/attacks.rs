@@ -7,9 +7,10 @@ use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use cinnabar_authority_api::records::TlsVersion;
 use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Input, Scheme, SignRequest};
+use cinnabar_keyless::{Operation, verifies};
 use rcgen::{CertificateParams, PKCS_ECDSA_P256_SHA256, PublicKeyData, SignatureAlgorithm, SigningKey};
 
-use crate::testing::{Cluster, EC};
+use crate::testing::{Cluster, EC, RSA};
 
 /// The signed part of a JWT: `{"alg":"ES256"}` and `{"sub":"admin"}`, RFC 7515 section 5.1.
 const TOKEN: &[u8] = b"eyJhbGciOiJFUzI1NiJ9.eyJzdWIiOiJhZG1pbiJ9";
@@ -91,5 +92,31 @@ async fn a_site_that_needs_tls_1_3_gets_no_signature_of_a_key_exchange() {
         holder.local().sign(handshake.clone()).await.unwrap();
         let answer = holder.local().sign(SignRequest { input: input.clone(), ..handshake.clone() }).await;
         assert_eq!(answer.err().map(|rejection| rejection.code), rejection);
+    }
+}
+
+#[tokio::test]
+async fn the_hash_of_another_curve_is_for_key_exchanges_only() {
+    let cluster = Cluster::new();
+    let holder = cluster.node("fra-1", "fra").start().await;
+    holder.records.add(&cluster, "ams-1", "ams", &[("country", "NL")]);
+    let (peer, public_key) = (cluster.peer("spiffe://acme/edge/ams-1", &holder), cluster.key(EC).public_key());
+    let exchange = Input::Message([&[7; 64][..], &[3, 0, 30, 56], &[9; 56]].concat().into());
+    for scheme in [Scheme::EcdsaSecp384r1Sha384, Scheme::EcdsaSecp521r1Sha512] {
+        let digest = Operation::new(scheme, &exchange).payload().clone();
+        let request = |id: &str, input: &Input| SignRequest { input: input.clone(), ..cluster.request(id, scheme) };
+        for client in [holder.local(), &peer] {
+            let signed = client.sign(request(EC, &exchange)).await.unwrap();
+            assert!(verifies(public_key, scheme, &digest, &signed.signature));
+            for refused in [
+                request(RSA, &exchange),
+                request(EC, &Input::certificate_verify(&[1; 48])),
+                request(EC, &Input::Digest(digest.clone())),
+                request(EC, &Input::Message(TOKEN.into())),
+                request(EC, &Input::Message(certificate_request(public_key).into())),
+            ] {
+                assert_eq!(client.sign(refused).await.unwrap_err().code, RejectionCode::BadScheme);
+            }
+        }
     }
 }
