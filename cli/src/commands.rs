@@ -20,6 +20,7 @@ mod rollout;
 mod sign;
 mod status;
 mod store;
+mod sync;
 
 use cinnabar_runtime::memory;
 use clap::{Parser, Subcommand};
@@ -81,6 +82,8 @@ enum Command {
     Explain(edge::Explain),
     /// Request one signature from this machine's edge node, as a terminator does.
     Sign(sign::Sign),
+    /// Keep a file for each certificate of this machine's edge node, for HAProxy and other servers that use OpenSSL.
+    Sync(sync::Options),
     /// Create a cluster and change its members.
     Cluster(Remote<store::Cluster, connect::Connect>),
     /// Show nodes: role, health, upstream, and how far behind they are.
@@ -190,6 +193,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
         Command::Console { at, command } => console::run(command, at, format),
         Command::Context(command) => context::run(command, format),
         Command::Sign(command) => sign::sign(&command, format),
+        Command::Sync(options) => sync::run(options, format),
     }
 }
 

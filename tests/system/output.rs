@@ -332,6 +332,7 @@ const OTHERS: &[(&str, &str)] = &[
     ("replica", "a process"),
     ("dev", "a process"),
     ("edge", "a process"),
+    ("sync", "a process; with `--once` it prints by the same lines as `cluster revoke`"),
     ("edge enrol", "needs a new machine; prints by the same lines as `cluster revoke`"),
     ("cluster init", "needs another store; prints by the same lines as `cluster add-voter`"),
     ("cluster replace", "prints what `cluster add-voter` does"),

@@ -28,7 +28,7 @@ use super::report::{Format, behind_ms, print, print_text};
 use super::store::Process;
 
 /// Default path of the socket on which an edge node serves its machine.
-const SOCKET: &str = "/run/cinnabar/edge.sock";
+pub const SOCKET: &str = "/run/cinnabar/edge.sock";
 /// Longest wait for an answer of the edge node: all of them come from memory, or open one policy.
 const ANSWER_MAX: Duration = Duration::from_secs(3);
 

@@ -56,7 +56,7 @@ fn systemd_understands_every_unit() {
         fs::write(&unit, text).unwrap();
         units.push(unit);
     }
-    assert_eq!(units.len(), 6);
+    assert_eq!(units.len(), 7);
     match Command::new("systemd-analyze").arg("verify").args(&units).output() {
         Ok(verified) => {
             let output = String::from_utf8_lossy(&verified.stderr).into_owned();

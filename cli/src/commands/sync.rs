@@ -1,0 +1,284 @@
+//! `cinnabar sync`: keeps a file for each certificate that the edge node serves, and HAProxy's crt-list.
+//!
+//! Flow of a pass: [`source`] fetches what has changed and writes the files, [`catalog`] derives the lines,
+//! [`directory`] publishes them, [`haproxy`] applies them to the running server, and [`hook`] runs the operator's
+//! command. Invariant: a step that fails is repeated in the next pass, and only a complete catalog is published.
+
+mod catalog;
+mod directory;
+mod haproxy;
+mod hook;
+mod source;
+mod stub;
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use cinnabar_runtime::health::{self, Finding};
+use cinnabar_runtime::process::config;
+use cinnabar_runtime::telemetry::{self, MetricSpec};
+use cinnabar_runtime::{Admin, Env, Health, LogFormat, Shutdown, systemd};
+use metrics::{counter, gauge};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::catalog::Entries;
+use self::directory::{Directory, LIST, Refused};
+use self::haproxy::{Haproxy, Process};
+use self::hook::Hook;
+use self::source::Source;
+use super::connect::block_on;
+use super::edge::SOCKET;
+use super::error::{CliError, failed};
+use super::report::{Format, print};
+
+/// Longest time between two passes. A pass without work only asks HAProxy for its process id.
+const TICK: Duration = Duration::from_secs(1);
+/// Pause between two looks at the operator's command, with `--once`.
+const HOOK_POLL: Duration = Duration::from_millis(20);
+/// Number of certificates that one message names.
+const NAMED_MAX: usize = 5;
+
+const CERTIFICATES: &str = "cinnabar_sync_certificates";
+const CHANGES: &str = "cinnabar_sync_file_changes_total";
+const FAILING: &str = "cinnabar_sync_failing";
+const PROBLEMS: &str = "cinnabar_sync_certificate_problems";
+const METRICS: [MetricSpec; 4] = [
+    (CERTIFICATES, &[], "Certificates that serve a name"),
+    (CHANGES, &[], "Files written or removed"),
+    (FAILING, &[("step", &["fetch", "publish", "haproxy", "exec"])], "1 while a step fails"),
+    (PROBLEMS, &[], "Certificates that are not served as the edge node says"),
+];
+
+/// `cinnabar sync`
+#[derive(clap::Args)]
+pub struct Options {
+    /// Unix socket of the edge node. The stubs name it too.
+    #[arg(long, visible_alias = "edge-socket", value_name = "PATH", default_value = SOCKET)]
+    socket: PathBuf,
+    /// Directory for the files `ZONE.ID.pem` and `crt-list`.
+    #[arg(long, value_name = "DIR")]
+    directory: PathBuf,
+    /// HAProxy's `stats socket` with `level admin`. Changes then take effect without a reload.
+    #[arg(long, value_name = "SOCKET")]
+    haproxy: Option<PathBuf>,
+    /// HAProxy's `tune.bufsize`, and never more. A larger certificate takes effect only at a reload.
+    #[arg(long, value_name = "BYTES", default_value_t = 16384)]
+    haproxy_bufsize: usize,
+    /// Shell command that reloads a server. It runs at the start and after changes, at most every 5 s.
+    #[arg(long, value_name = "COMMAND")]
+    exec: Option<String>,
+    /// Make one pass and exit. It fails unless everything has taken effect.
+    #[arg(long)]
+    once: bool,
+    /// Time between two listings of all certificates. They find the changes that only time causes.
+    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    interval: u32,
+    /// Loopback address for `/metrics`, `/livez` and `/readyz`.
+    #[arg(long, value_name = "ADDRESS:PORT", conflicts_with = "once")]
+    admin_listen: Option<SocketAddr>,
+}
+
+/// The state between two passes.
+struct Syncer {
+    source: Source,
+    directory: Directory,
+    /// The lines of the last complete catalog, and its problems; none before the first.
+    wanted: Option<(Entries, Vec<String>)>,
+    is_published: bool,
+    refused: Refused,
+    /// HAProxy's socket and the size of its buffer.
+    haproxy: Option<(PathBuf, usize)>,
+    /// The process that has all of `wanted`, except for these problems.
+    applied: Option<(Process, Vec<String>)>,
+}
+
+/// Runs `sync`.
+pub fn run(options: Options, format: Format) -> Result<(), CliError> {
+    let socket = std::path::absolute(&options.socket).map_err(|error| CliError::file(&options.socket, error))?;
+    let directory = Directory::open(&options.directory)?;
+    let haproxy = options.haproxy.clone().map(|socket| (socket, options.haproxy_bufsize));
+    let refused = if haproxy.is_some() { directory.refused()? } else { Refused::new() };
+    block_on(async {
+        let source = Source::new(socket);
+        let syncer = Syncer { source, directory, wanted: None, is_published: false, refused, haproxy, applied: None };
+        let hook = options.exec.clone().map(Hook::new);
+        if options.once { syncer.once(hook, format).await } else { serve(syncer, hook, &options, format).await }
+    })
+}
+
+async fn serve(syncer: Syncer, hook: Option<Hook>, options: &Options, format: Format) -> Result<(), CliError> {
+    let log = if format == Format::Json { LogFormat::Json } else { LogFormat::Text };
+    telemetry::init_log(log, telemetry::LOG_FILTER_DEFAULT).map_err(failed)?;
+    let shutdown = Shutdown::from_signals().map_err(failed)?;
+    let prometheus = telemetry::install_metrics(&shutdown).map_err(failed)?;
+    METRICS.iter().for_each(telemetry::register);
+    let health = Health::new(shutdown.clone());
+    let (ready, readiness) = watch::channel(Err("starting".to_owned()));
+    health.watch_ready("sync", readiness);
+    if let Some(address) = options.admin_listen {
+        let admin = Admin::bind(address, &*Env::system().net).map_err(config)?;
+        tokio::spawn(admin.serve(health::router(health.clone(), prometheus)));
+    }
+    // The crt-list exists, so HAProxy can start, also while the edge node is away.
+    systemd::serving(health);
+    shutdown.run_or_stop(syncer.follow(hook, Duration::from_secs(options.interval.into()), ready)).await;
+    Ok(())
+}
+
+impl Syncer {
+    async fn once(mut self, hook: Option<Hook>, format: Format) -> Result<(), CliError> {
+        self.fetch().await?;
+        self.publish(Duration::ZERO)?;
+        // The second time finds a reload that has read the files before they were written.
+        let applied = async {
+            self.apply().await?;
+            self.apply().await
+        };
+        let applied = applied.await;
+        self.publish(Duration::ZERO)?;
+        applied?;
+        if let Some(mut hook) = hook {
+            loop {
+                match hook.poll(self.directory.changes) {
+                    Some(ended) => break ended?,
+                    None => sleep(HOOK_POLL).await,
+                }
+            }
+        }
+        summary(&self.problems())?;
+        let report = json!({
+            "certificates": self.source.catalog.certificates.len(), "names": self.source.catalog.names.len(),
+            "files_changed": self.directory.changes, "crt_list": self.directory.path(LIST).display().to_string(),
+        });
+        print(format, &report, None)
+    }
+
+    async fn follow(mut self, mut hook: Option<Hook>, interval: Duration, ready: watch::Sender<Finding>) {
+        // HAProxy does not start if a file disappears while it works through the crt-list.
+        let delay = if self.haproxy.is_some() { interval } else { Duration::ZERO };
+        let (mut failures, mut listed) = (Failures::default(), Instant::now());
+        loop {
+            if listed.elapsed() >= interval {
+                self.source.expire();
+                listed = Instant::now();
+            }
+            failures.note("fetch", self.fetch().await);
+            let published = self.publish(delay);
+            failures.note("haproxy", self.apply().await);
+            failures.note("publish", published.and_then(|()| self.publish(delay)));
+            if let Some(hook) = hook.as_mut().filter(|_| self.is_published)
+                && let Some(ended) = hook.poll(self.directory.changes)
+            {
+                failures.note("exec", ended);
+            }
+            // One customer's certificate does not make the machine unready.
+            let _ = ready.send(failures.steps.values().next().cloned().map_or(Ok(String::new()), Err));
+            failures.note_problems(self.problems());
+            counter!(CHANGES).absolute(self.directory.changes);
+            self.source.wait(Instant::now() + TICK).await;
+        }
+    }
+
+    async fn fetch(&mut self) -> Result<(), CliError> {
+        if self.source.is_due() {
+            self.source.fetch(&mut self.directory).await?;
+            let (entries, mut problems) = self.source.catalog.entries();
+            problems.extend(self.source.unusable.values().cloned());
+            gauge!(CERTIFICATES).set(entries.len() as f64);
+            if self.wanted.as_ref().is_none_or(|(before, _)| *before != entries) {
+                tracing::info!(certificates = entries.len(), "certificates changed");
+            }
+            (self.wanted, self.is_published, self.applied) = (Some((entries, problems)), false, None);
+        }
+        Ok(())
+    }
+
+    /// Writes the crt-list, and removes the files that it has not named for `delay`.
+    fn publish(&mut self, delay: Duration) -> Result<(), CliError> {
+        let Some((entries, _)) = &self.wanted else { return Ok(()) };
+        if !self.is_published {
+            self.directory.publish(entries, &self.refused)?;
+            self.is_published = true;
+        }
+        self.directory.sweep(delay)
+    }
+
+    /// Updates HAProxy after a change, and after its reload or restart.
+    async fn apply(&mut self) -> Result<(), CliError> {
+        let (Some((socket, buffer_bytes)), Some((entries, _))) = (&self.haproxy, &self.wanted) else { return Ok(()) };
+        let applied = self.applied.take();
+        let mut haproxy = Haproxy::connect(socket, *buffer_bytes).await?;
+        let problems = match applied {
+            Some((process, problems)) if haproxy.process.continues(process) => problems,
+            _ => {
+                let before = self.refused.clone();
+                let problems = haproxy.apply(&self.directory, entries, &mut self.refused).await;
+                self.is_published &= before == self.refused;
+                problems?
+            }
+        };
+        self.applied = Some((haproxy.process, problems));
+        Ok(())
+    }
+
+    fn problems(&self) -> Vec<String> {
+        let of_haproxy = self.applied.iter().flat_map(|(_, problems)| problems);
+        self.wanted.iter().flat_map(|(_, problems)| problems).chain(of_haproxy).cloned().collect()
+    }
+}
+
+/// The current failures. Each is logged once, when it appears.
+#[derive(Default)]
+struct Failures {
+    steps: BTreeMap<&'static str, String>,
+    problems: Vec<String>,
+}
+
+impl Failures {
+    fn note(&mut self, step: &'static str, result: Result<(), CliError>) {
+        gauge!(FAILING, "step" => step).set(f64::from(u8::from(result.is_err())));
+        match result.map_err(|error| error.to_string()) {
+            Ok(()) if self.steps.remove(step).is_some() => tracing::info!(step, "recovered"),
+            Err(error) if self.steps.get(step) != Some(&error) => {
+                tracing::warn!(step, %error, "failed; retrying");
+                self.steps.insert(step, error);
+            }
+            _ => {}
+        }
+    }
+
+    fn note_problems(&mut self, problems: Vec<String>) {
+        gauge!(PROBLEMS).set(problems.len() as f64);
+        if problems != self.problems
+            && let Err(error) = summary(&problems)
+        {
+            tracing::error!("{error}");
+        }
+        self.problems = problems;
+    }
+}
+
+/// One error for the problems of single certificates.
+fn summary(problems: &[String]) -> Result<(), CliError> {
+    if problems.is_empty() {
+        return Ok(());
+    }
+    let (count, first) = (problems.len(), problems[..problems.len().min(NAMED_MAX)].join("; "));
+    Err(CliError::Failed(format!("certificates that are not served as the edge node says: {count}; {first}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_metric_has_its_row() {
+        let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/metrics.md")).unwrap();
+        assert_eq!(page.matches("\n| `cinnabar_sync_").count(), METRICS.len());
+        assert!(METRICS.iter().all(|(name, ..)| page.contains(&format!("\n| `{name}` |"))));
+    }
+}
