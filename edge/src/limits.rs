@@ -99,6 +99,12 @@ pub const KEYS_AGAIN: Duration = Duration::from_secs(600);
 pub const RSA_QUEUE_PER_CORE: usize = 256;
 /// Elliptic-curve signatures that may wait, per core, in each of the two lanes: a tenth of a second of work.
 pub const EC_QUEUE_PER_CORE: usize = 4096;
+/// Signatures of one zone in a lane. They leave half of a stream's open requests to other zones.
+pub const ZONE_QUEUE_MAX: usize = cinnabar_edge_api::limits::STREAM_OPEN_MAX / 2;
+/// Work of one zone in a lane, as a multiple of a lane full of the cheapest signatures: 16 of RSA-8192 per core.
+pub const ZONE_BACKLOG_LANES: u64 = 4;
+/// While both lanes have requests, local ones get this many times as much of the workers' time as those of peers.
+pub const LOCAL_WEIGHT: i64 = 4;
 /// Maximum number of cores for the size of queues and the number of workers.
 pub const SIGNER_CORES_MAX: usize = 64;
 
@@ -110,6 +116,9 @@ pub const PEER_PER_SECOND: u32 = 20_000;
 pub const ZONE_PER_SECOND: u32 = 40_000;
 /// Signatures per second with one key, for all peers together.
 pub const KEY_PER_SECOND: u32 = 20_000;
+/// A peer's share in a zone is the rate of one key divided by this number. Above its share, a peer cannot use the
+/// reserves of the zone and its keys.
+pub const PEER_SHARES: u32 = 8;
 /// Peers, zones or keys with their own count; all others share one count.
 pub const COUNTED_MAX: usize = 16_384;
 

@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use governor::middleware::NoOpMiddleware;
 use governor::nanos::Nanos;
-use governor::state::keyed::HashMapStateStore;
+use governor::state::StateStore;
+use governor::state::keyed::{HashMapStateStore, ShrinkableKeyedStateStore};
 use governor::{Quota, RateLimiter};
 use parking_lot::Mutex;
 
@@ -18,6 +19,8 @@ use crate::env::Clock;
 
 /// Shortest time between two removals of keys that were not used recently.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The reserve is a burst divided by this number.
+const RESERVE_PARTS: u32 = 4;
 
 /// The time of limiters. Cheap to clone.
 #[derive(Clone)]
@@ -70,12 +73,43 @@ impl Rate {
     }
 }
 
+/// Counts that two of governor's limiters use together.
+#[derive(Clone)]
+struct Counts<K>(Arc<HashMapStateStore<K>>);
+
+impl<K: Hash + Eq + Clone> StateStore for Counts<K> {
+    type Key = K;
+
+    fn measure_and_replace<T, F, E>(&self, key: &K, measure: F) -> Result<T, E>
+    where
+        F: Fn(Option<Nanos>) -> Result<(T, Nanos), E>,
+    {
+        self.0.measure_and_replace(key, measure)
+    }
+}
+
+impl<K: Hash + Eq + Clone> ShrinkableKeyedStateStore<K> for Counts<K> {
+    fn retain_recent(&self, drop_below: Nanos) {
+        self.0.retain_recent(drop_below);
+    }
+
+    fn len(&self) -> usize {
+        self.0.lock().len()
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.lock().is_empty()
+    }
+}
+
 /// The key `None` is the shared count.
-type Keyed<K> = RateLimiter<Option<K>, HashMapStateStore<Option<K>>, LimiterClock, NoOpMiddleware<Nanos>>;
+type Keyed<K> = RateLimiter<Option<K>, Counts<Option<K>>, LimiterClock, NoOpMiddleware<Nanos>>;
 
 /// One count for each key, all with the same rate. While it has its maximum of keys, all share one count.
 pub struct Limiter<K: Hash + Eq + Clone> {
     counts: Option<Keyed<K>>,
+    /// The same counts and rate, with a burst that is smaller by the reserve.
+    above_reserve: Option<Keyed<K>>,
     rate: Rate,
     keys_max: usize,
     swept: Mutex<Duration>,
@@ -85,8 +119,13 @@ pub struct Limiter<K: Hash + Eq + Clone> {
 impl<K: Hash + Eq + Clone> Limiter<K> {
     /// Every key starts with a whole burst.
     pub fn new(rate: Rate, keys_max: usize, clock: &LimiterClock) -> Self {
-        let counts = rate.quota().map(|quota| RateLimiter::new(quota, HashMapStateStore::default(), clock.clone()));
-        Self { counts, rate, keys_max, swept: Mutex::default(), clock: clock.clone() }
+        let shared: Counts<Option<K>> = Counts(Arc::default());
+        let limiter = |burst: u32| -> Option<Keyed<K>> {
+            let quota = rate.quota()?.allow_burst(NonZeroU32::new(burst)?);
+            Some(RateLimiter::new(quota, shared.clone(), clock.clone()))
+        };
+        let (counts, above_reserve) = (limiter(rate.burst), limiter(rate.burst - rate.burst / RESERVE_PARTS));
+        Self { counts, above_reserve, rate, keys_max, swept: Mutex::default(), clock: clock.clone() }
     }
 
     /// The rate of each key.
@@ -99,7 +138,20 @@ impl<K: Hash + Eq + Clone> Limiter<K> {
     /// # Errors
     /// The time to wait; the request is then not counted.
     pub fn take(&self, key: &K) -> Result<(), Duration> {
-        let counts = self.counts.as_ref().ok_or(self.rate.period)?;
+        self.take_from(self.counts.as_ref(), key)
+    }
+
+    /// Counts a request of low priority. Such requests can use the whole rate, but leave a quarter of the burst to
+    /// [`Limiter::take`].
+    ///
+    /// # Errors
+    /// The time to wait; the request is then not counted.
+    pub fn take_above_reserve(&self, key: &K) -> Result<(), Duration> {
+        self.take_from(self.above_reserve.as_ref(), key)
+    }
+
+    fn take_from(&self, counts: Option<&Keyed<K>>, key: &K) -> Result<(), Duration> {
+        let counts = counts.ok_or(self.rate.period)?;
         if counts.len() >= self.keys_max {
             let (now, mut swept) = ((self.clock.0)(), self.swept.lock());
             if now.abs_diff(*swept) >= SWEEP_INTERVAL {

@@ -1,7 +1,8 @@
 //! Rate limits for signatures: for each peer, and for all peers together by zone and by key.
 //!
 //! Invariant: the number of counts is limited. Only requests of peers are counted, not those of this machine. For a
-//! zone that an operator throttles, both are counted.
+//! zone that an operator throttles, both are counted. A peer can use the whole rate of a zone or key, but only the part
+//! that other peers within their shares leave.
 
 use std::hash::Hash;
 use std::sync::Arc;
@@ -12,8 +13,8 @@ use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_runtime::rates::{Limiter, LimiterClock, Rate, VariableLimiter};
 
 use crate::limits::{
-    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, REJECTIONS_LOGGED_PER_SECOND, RELAYS_PER_SECOND, THROTTLES_MAX,
-    ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
+    COUNTED_MAX, KEY_PER_SECOND, PEER_PER_SECOND, PEER_SHARES, REJECTIONS_LOGGED_PER_SECOND, RELAYS_PER_SECOND,
+    THROTTLES_MAX, ZONE_PER_SECOND, ZONE_WARNINGS_PER_SECOND,
 };
 
 /// Signatures per second; those of a whole second may be requested at once. 0 allows none.
@@ -40,10 +41,22 @@ pub(crate) fn per_second<K: Hash + Eq + Clone>(limit: u32, clock: &LimiterClock)
 
 /// Counts a request; the rejection names the limit as `what`.
 pub(crate) fn take<K: Hash + Eq + Clone>(limiter: &Limiter<K>, what: &str, key: &K) -> Result<(), Rejection> {
-    limiter.take(key).map_err(|_| {
-        let message = format!("{what} limit for peers: {} signatures a second", limiter.rate().burst);
-        Rejection::new(RejectionCode::Overloaded, message)
-    })
+    limiter.take(key).map_err(|_| exceeded(limiter.rate(), what))
+}
+
+/// The same for a peer that may be above its share: it then leaves the reserve to the others.
+fn take_shared<K: Hash + Eq + Clone>(
+    limiter: &Limiter<K>,
+    what: &str,
+    key: &K,
+    in_share: bool,
+) -> Result<(), Rejection> {
+    let taken = if in_share { limiter.take(key) } else { limiter.take_above_reserve(key) };
+    taken.map_err(|_| exceeded(limiter.rate(), what))
+}
+
+fn exceeded(rate: Rate, what: &str) -> Rejection {
+    Rejection::new(RejectionCode::Overloaded, format!("{what} limit for peers: {} signatures a second", rate.burst))
 }
 
 /// Rate limits for signatures.
@@ -54,6 +67,7 @@ pub struct Rates {
     relays: Limiter<MachineId>,
     zones: Limiter<ZoneId>,
     keys: Limiter<(ZoneId, CertId)>,
+    shares: Limiter<(MachineId, ZoneId)>,
     rejections: Limiter<MachineId>,
     warnings: Limiter<ZoneId>,
     throttled: VariableLimiter<ZoneId>,
@@ -68,6 +82,7 @@ impl Rates {
             relays: per_second(RELAYS_PER_SECOND, &clock),
             zones: per_second(rates.zone_per_second, &clock),
             keys: per_second(rates.key_per_second, &clock),
+            shares: per_second(rates.key_per_second.div_ceil(PEER_SHARES), &clock),
             rejections: per_second(REJECTIONS_LOGGED_PER_SECOND, &clock),
             warnings: per_second(ZONE_WARNINGS_PER_SECOND, &clock),
             throttled: VariableLimiter::new(THROTTLES_MAX, &clock),
@@ -112,14 +127,16 @@ impl Rates {
     ///
     /// # Errors
     /// `OVERLOADED`.
-    pub fn take_key(&self, zone: &ZoneId, certificate: &CertId) -> Result<(), Rejection> {
-        let taken = take(&self.zones, "zone", zone)
-            .and_then(|()| take(&self.keys, "key", &(zone.clone(), certificate.clone())));
+    pub fn take_key(&self, peer: &MachineId, zone: &ZoneId, certificate: &CertId) -> Result<(), Rejection> {
+        let in_share = self.shares.take(&(peer.clone(), zone.clone())).is_ok();
+        let taken = take_shared(&self.zones, "zone", zone, in_share)
+            .and_then(|()| take_shared(&self.keys, "key", &(zone.clone(), certificate.clone()), in_share));
         taken.inspect_err(|rejection| self.warn(zone, rejection))
     }
 
-    fn warn(&self, zone: &ZoneId, rejection: &Rejection) {
-        if self.may_warn(zone) {
+    /// Names the zone in the log if the rejection is `OVERLOADED`.
+    pub(crate) fn warn(&self, zone: &ZoneId, rejection: &Rejection) {
+        if rejection.code == RejectionCode::Overloaded && self.may_warn(zone) {
             tracing::warn!(%zone, reason = %rejection.message, "a zone reached its rate limit");
         }
     }
@@ -140,7 +157,7 @@ mod tests {
 
     fn take(rates: &Rates, peer: &MachineId, zone: &ZoneId, key: &CertId) -> Result<(), Rejection> {
         rates.take_peer(peer)?;
-        rates.take_key(zone, key)
+        rates.take_key(peer, zone, key)
     }
 
     #[tokio::test(start_paused = true)]
@@ -159,11 +176,31 @@ mod tests {
         let rates = Rates::new(SignRates { zone_per_second: 5, ..SignRates::default() }, Arc::new(SystemClock));
         let [shop, throttled, quiet] = ["shop", "throttled", "quiet"].map(|zone| zone.parse::<ZoneId>().unwrap());
         let key = "0123456789abcdef0123456789abcdef".parse().unwrap();
-        assert_eq!((0..100).filter(|_| rates.take_key(&shop, &key).is_ok()).count(), 5);
+        assert_eq!((0..100).filter(|_| rates.take_key(&"a".parse().unwrap(), &shop, &key).is_ok()).count(), 5);
         assert!(rates.take_throttled(&throttled, 0).is_err());
         assert_eq!([&shop, &throttled, &quiet].map(|zone| rates.may_warn(zone)), [false, false, true]);
         tokio::time::advance(Duration::from_secs(1)).await;
         assert!(rates.may_warn(&shop));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn greedy_peers_get_only_the_rate_that_the_others_leave() {
+        let rates = SignRates { zone_per_second: 2000, key_per_second: 1000, ..SignRates::default() };
+        let rates = Rates::new(rates, Arc::new(SystemClock));
+        let (zone, key) = ("shop".parse::<ZoneId>().unwrap(), "1".repeat(32).parse::<CertId>().unwrap());
+        let taken = |peer: &str, count: usize| {
+            let peer = peer.parse::<MachineId>().unwrap();
+            (0..count).filter(|_| rates.take_key(&peer, &zone, &key).is_ok()).count()
+        };
+        assert_eq!(taken("greedy", 3000), 750, "a quarter of the burst is the reserve");
+        let (mut greedy, mut modest) = (0, 0);
+        for _ in 0..100 {
+            tokio::time::advance(Duration::from_millis(10)).await;
+            greedy += taken("greedy", 100);
+            modest += taken("modest", 1);
+        }
+        // The greedy peer has not yet made up for the last request of the other.
+        assert_eq!((greedy, modest), (901, 100));
     }
 
     #[tokio::test(start_paused = true)]
@@ -193,7 +230,8 @@ mod tests {
             take(&rates, &peer("a"), &zone("shop"), &key('1')).unwrap();
         }
         assert!(refused(&peer("b"), &zone("shop"), &key('1')).contains("key"));
-        take(&rates, &peer("a"), &zone("shop"), &key('2')).unwrap();
+        take(&rates, &peer("a"), &zone("other"), &key('2')).unwrap();
+        take(&rates, &peer("d"), &zone("shop"), &key('2')).unwrap();
         assert!(refused(&peer("a"), &zone("other"), &key('3')).contains("peer"));
         // The request that was refused because of its key was also counted for the zone.
         assert!(refused(&peer("c"), &zone("shop"), &key('2')).contains("zone"));

@@ -319,7 +319,7 @@ impl SignService {
             return Box::pin(self.ask_key_server_or_peers(&cert, &request, arrived, permit)).await;
         }
         match self.params.keys.key(&cert).await {
-            Ok(key) => self.sign_here(key, request, arrived, Lane::Local).await,
+            Ok(key) => self.sign_here(&zone, key, request, arrived, Lane::Local).await,
             Err(rejection) if rejection.code == RejectionCode::NotPermitted => {
                 *place = SignPath::Remote;
                 let holders = self.params.records.holders(&cert);
@@ -384,7 +384,7 @@ impl SignService {
             return self.params.router.relay(peer, to, &request, &holders, arrived + request.budget).await;
         }
         self.check_throttle(&zone)?;
-        self.params.rates.take_key(&zone, &id)?;
+        self.params.rates.take_key(peer, &zone, &id)?;
         if cert.key_server.is_some() {
             return self.ask_key_server(&cert, &request, arrived).await;
         }
@@ -396,7 +396,7 @@ impl SignService {
             }
             found => found?,
         };
-        self.sign_here(key, request, arrived, Lane::Forwarded).await
+        self.sign_here(&zone, key, request, arrived, Lane::Forwarded).await
     }
 
     /// Signs for a probe, on this machine or on another one. A probe passes the same checks, queues and router as the
@@ -512,14 +512,16 @@ impl SignService {
 
     async fn sign_here(
         &self,
+        zone: &ZoneId,
         key: Arc<SigningKey>,
         request: SignRequest,
         arrived: Instant,
         lane: Lane,
     ) -> Result<Signature, Rejection> {
         let SignRequest { scheme, input, budget, .. } = request;
-        let work = Work { key, scheme, input, deadline: arrived + budget, lane };
-        let signature = self.params.signer.sign(work).await?;
+        let work = Work { zone: zone.clone(), key, scheme, input, deadline: arrived + budget, lane };
+        let signature =
+            self.params.signer.sign(work).await.inspect_err(|rejection| self.params.rates.warn(zone, rejection))?;
         Ok(self.attributed(Signature { signature: signature.into(), ..Signature::default() }))
     }
 

@@ -13,6 +13,8 @@ cinnabar_runtime::metric_names! {
         describe_histogram(Seconds, "Signature request latency at the receiving node");
     QUEUE_SECONDS = "cinnabar_sign_queue_seconds",
         describe_histogram(Seconds, "Time that a signature waited for a worker");
+    QUEUE_DROPPED = "cinnabar_sign_queue_dropped_total",
+        describe_counter(Count, "Signature requests refused because their zone had too much work queued");
     DENIED = "cinnabar_edge_denied_total",
         describe_counter(Count, "Calls refused by the access table, by the caller's role");
     CLOSED = "cinnabar_edge_peer_connections_closed_total",
@@ -39,6 +41,21 @@ const NO_SCHEME: &str = "none";
 /// Label value for a successful signature.
 pub const SIGNED: &str = "signed";
 
+/// Handles of one queue's metrics.
+#[derive(Clone)]
+pub(crate) struct QueueMetrics {
+    pub(crate) waited: Histogram,
+    pub(crate) dropped: Counter,
+}
+
+impl QueueMetrics {
+    fn new(kind: &'static str) -> Self {
+        let dropped = counter!(QUEUE_DROPPED, "kind" => kind);
+        dropped.increment(0);
+        Self { waited: histogram!(QUEUE_SECONDS, "kind" => kind), dropped }
+    }
+}
+
 /// Handles of the metrics.
 #[derive(Clone, derive_more::Debug)]
 #[debug("SignMetrics")]
@@ -46,8 +63,8 @@ pub struct SignMetrics {
     /// By place and scheme: the counters of results, first for signatures and then for each of [`CODES`], and the
     /// duration.
     cells: Vec<(Vec<Counter>, Histogram)>,
-    pub(crate) rsa_queued: Histogram,
-    pub(crate) ec_queued: Histogram,
+    pub(crate) rsa_queue: QueueMetrics,
+    pub(crate) ec_queue: QueueMetrics,
     pub(crate) closed: Counter,
     /// Begins the spans of sampled requests; off until it is replaced.
     pub(crate) tracer: Tracer,
@@ -74,8 +91,8 @@ impl SignMetrics {
         }
         Self {
             cells,
-            rsa_queued: histogram!(QUEUE_SECONDS, "kind" => "rsa"),
-            ec_queued: histogram!(QUEUE_SECONDS, "kind" => "ec"),
+            rsa_queue: QueueMetrics::new("rsa"),
+            ec_queue: QueueMetrics::new("ec"),
             closed: counter!(CLOSED),
             tracer: Tracer::default(),
         }

@@ -1,45 +1,50 @@
-//! Queues of signatures. RSA and elliptic curves have separate queues, and requests of this machine come before those
-//! of peers.
+//! Queues of signatures. RSA and elliptic curves have separate queues, each with a lane for this machine and one for
+//! peers. In a lane, zones get equal shares of the workers' time.
 //!
 //! Flow: [`Signer::sign`] checks the deadline. A P-256 signature takes 14 us, and handing it to another thread and back
 //! costs a third of that. So it is made on the caller's thread, but for peers on at most half of the cores, and only if
 //! no local request waits. Everything else waits in a lane; each core has a worker for RSA and one for elliptic curves.
 //!
-//! Invariant: a full lane refuses at once. Requests whose deadline has passed or whose caller has disconnected are
-//! dropped without a signature. RSA signatures are never made on the runtime's threads.
+//! Invariant: local requests come first, but cannot starve those of peers ([`LOCAL_WEIGHT`]). A full lane refuses a
+//! request of the zone with the most work, at once. Requests whose deadline has passed or whose caller has disconnected
+//! are dropped without a signature. RSA signatures are never made on the runtime's threads.
 
 #[cfg(test)]
 mod tests;
 
-use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
+use cinnabar_authority_api::ZoneId;
 use cinnabar_edge_api::rejection::RejectionCode;
 use cinnabar_edge_api::{Input, Rejection, Scheme};
 use cinnabar_runtime::Clock;
 use cinnabar_runtime::threads::{Turn, Worker};
-use metrics::Histogram;
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::{Semaphore, oneshot};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
-use super::metrics::SignMetrics;
+use super::fair::{Capacity, FairQueue};
+use super::metrics::{QueueMetrics, SignMetrics};
 use super::{KeyError, SigningKey};
-use crate::limits::{EC_QUEUE_PER_CORE, RSA_QUEUE_PER_CORE, SIGNER_CORES_MAX};
+use crate::limits::{
+    EC_QUEUE_PER_CORE, LOCAL_WEIGHT, RSA_QUEUE_PER_CORE, SIGNER_CORES_MAX, ZONE_BACKLOG_LANES, ZONE_QUEUE_MAX,
+};
 
 /// Origin of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// A request of this machine.
     Local,
-    /// A peer's request: signed after all local ones.
+    /// A peer's request: it has a lower priority.
     Forwarded,
 }
 
 /// A signature to be made.
 #[derive(Debug)]
 pub struct Work {
+    /// The zone of the key.
+    pub zone: ZoneId,
     /// The key.
     pub key: Arc<SigningKey>,
     /// The scheme.
@@ -60,6 +65,16 @@ impl Work {
             KeyError::Inconsistent => Rejection::new(RejectionCode::UnknownCertificate, error.to_string()),
             KeyError::Library => Rejection::new(RejectionCode::Internal, error.to_string()),
         })
+    }
+
+    /// Estimated processor time, as a multiple of that of the cheapest key in the same queue.
+    fn cost(&self) -> u64 {
+        match &*self.key {
+            // Modular exponentiation takes cubic time; RSA-2048 has 256 bytes.
+            SigningKey::Rsa(key) => (key.public_modulus_len() as u64).pow(3).div_ceil(256 * 256 * 256),
+            SigningKey::P384(_) => 8,
+            SigningKey::P256(_) | SigningKey::Ed25519(_) => 1,
+        }
     }
 
     /// Is the signature cheap enough for the caller's thread?
@@ -89,8 +104,8 @@ impl Signer {
     /// An error of the system if a thread cannot be started.
     pub fn start(cores: usize, clock: Arc<dyn Clock>, metrics: &SignMetrics) -> io::Result<Self> {
         let cores = cores.clamp(1, SIGNER_CORES_MAX);
-        let rsa = Pool::new(cores * RSA_QUEUE_PER_CORE, clock.clone(), metrics.rsa_queued.clone());
-        let ec = Pool::new(cores * EC_QUEUE_PER_CORE, clock.clone(), metrics.ec_queued.clone());
+        let rsa = Pool::new(cores * RSA_QUEUE_PER_CORE, clock.clone(), metrics.rsa_queue.clone());
+        let ec = Pool::new(cores * EC_QUEUE_PER_CORE, clock.clone(), metrics.ec_queue.clone());
         // Created before any thread: if one does not start, dropping this value ends the others.
         let mut signer = Self { clock, rsa, ec, for_peers: Semaphore::new(cores.div_ceil(2)), workers: Vec::new() };
         for n in 0..cores {
@@ -103,7 +118,7 @@ impl Signer {
     /// Makes a signature.
     ///
     /// # Errors
-    /// `OVERLOADED` if its lane is full, `DEADLINE` if its deadline passed before a worker was free, `BAD_SCHEME`,
+    /// `OVERLOADED` if its zone has too much work queued, `DEADLINE` if it was not signed in time, `BAD_SCHEME`,
     /// `INTERNAL`.
     pub async fn sign(&self, work: Work) -> Result<Vec<u8>, Rejection> {
         let now = self.clock.now();
@@ -120,9 +135,13 @@ impl Signer {
         {
             return work.sign();
         }
+        let left = work.deadline - now;
+        // A peer must get the rejection in time: after silence it would eject this machine for all zones.
+        let wait = if work.lane == Lane::Forwarded { left - left / 8 } else { left };
         let (answer, answered) = oneshot::channel();
-        pool.push(Job { work, queued: now, answer })?;
-        answered.await.unwrap_or_else(|_| Err(Rejection::new(RejectionCode::Overloaded, "the signer is stopping")))
+        pool.push(Job { work, queued: now, answer });
+        let answer = timeout(wait, answered).await.map_err(|_| late())?;
+        answer.unwrap_or_else(|_| Err(Rejection::new(RejectionCode::Overloaded, "the signer is stopping")))
     }
 }
 
@@ -149,21 +168,35 @@ struct Job {
 struct Pool {
     lanes: Mutex<Lanes>,
     more: Condvar,
-    lane_max: usize,
     clock: Arc<dyn Clock>,
-    waited: Histogram,
+    metrics: QueueMetrics,
 }
 
-#[derive(Default)]
 struct Lanes {
-    local: VecDeque<Job>,
-    forwarded: VecDeque<Job>,
+    local: FairQueue<Job>,
+    forwarded: FairQueue<Job>,
+    /// Cost of the local work since both lanes have requests, less [`LOCAL_WEIGHT`] times that of the peers' work.
+    local_lead: i64,
     closed: bool,
 }
 
+impl Lanes {
+    fn pop(&mut self) -> Option<Job> {
+        let is_contended = !self.local.is_empty() && !self.forwarded.is_empty();
+        let for_peers = self.local.is_empty() || (is_contended && self.local_lead >= LOCAL_WEIGHT);
+        let (lane, weight) = if for_peers { (&mut self.forwarded, -LOCAL_WEIGHT) } else { (&mut self.local, 1) };
+        let (cost, job) = lane.pop(|job| job.answer.is_closed())?;
+        self.local_lead = if is_contended { self.local_lead + weight * cost as i64 } else { 0 };
+        Some(job)
+    }
+}
+
 impl Pool {
-    fn new(lane_max: usize, clock: Arc<dyn Clock>, waited: Histogram) -> Arc<Self> {
-        Arc::new(Self { lanes: Mutex::default(), more: Condvar::new(), lane_max, clock, waited })
+    fn new(items: usize, clock: Arc<dyn Clock>, metrics: QueueMetrics) -> Arc<Self> {
+        let capacity = Capacity { items, zone_items: ZONE_QUEUE_MAX, zone_backlog: ZONE_BACKLOG_LANES * items as u64 };
+        let (local, forwarded) = (FairQueue::new(capacity), FairQueue::new(capacity));
+        let lanes = Mutex::new(Lanes { local, forwarded, local_lead: 0, closed: false });
+        Arc::new(Self { lanes, more: Condvar::new(), clock, metrics })
     }
 
     fn start(self: &Arc<Self>, name: &str) -> io::Result<Worker> {
@@ -171,19 +204,22 @@ impl Pool {
         Worker::start(name, move |wait| pool.turn(wait))
     }
 
-    fn push(&self, job: Job) -> Result<(), Rejection> {
+    /// Queues a job. If there is no room, this job or another one is refused.
+    fn push(&self, job: Job) {
+        let (zone, cost) = (job.work.zone.clone(), job.work.cost());
         let mut lanes = self.lanes.lock();
-        let lane = match job.work.lane {
-            Lane::Local => &mut lanes.local,
-            Lane::Forwarded => &mut lanes.forwarded,
+        let dropped = match job.work.lane {
+            Lane::Local => lanes.local.push(&zone, cost, job),
+            Lane::Forwarded => lanes.forwarded.push(&zone, cost, job),
         };
-        if lane.len() >= self.lane_max {
-            return Err(Rejection::new(RejectionCode::Overloaded, format!("{} signatures are queued", self.lane_max)));
-        }
-        lane.push_back(job);
         drop(lanes);
-        self.more.notify_one();
-        Ok(())
+        if let Some(Job { work, answer, .. }) = dropped {
+            self.metrics.dropped.increment(1);
+            let message = format!("the signer's queue has no more room for zone {}", work.zone);
+            let _ = answer.send(Err(Rejection::new(RejectionCode::Overloaded, message)));
+        } else {
+            self.more.notify_one();
+        }
     }
 
     fn close(&self) {
@@ -200,7 +236,7 @@ impl Pool {
     fn turn(&self, wait: bool) -> Turn {
         let mut lanes = self.lanes.lock();
         let job = loop {
-            match lanes.local.pop_front().or_else(|| lanes.forwarded.pop_front()) {
+            match lanes.pop() {
                 Some(job) => break job,
                 None if lanes.closed => return Turn::Ended,
                 None if wait => self.more.wait(&mut lanes),
@@ -210,7 +246,7 @@ impl Pool {
         drop(lanes);
         if !job.answer.is_closed() {
             let now = self.clock.now();
-            self.waited.record(now.saturating_duration_since(job.queued).as_secs_f64());
+            self.metrics.waited.record(now.saturating_duration_since(job.queued).as_secs_f64());
             // The caller may have disconnected meanwhile.
             let _ = job.answer.send(if now >= job.work.deadline { Err(late()) } else { job.work.sign() });
         }

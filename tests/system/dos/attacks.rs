@@ -59,6 +59,8 @@ const NAMES: (usize, Duration) = (8, Duration::from_millis(20));
 const POLICIES: usize = 100;
 /// Number of signatures that a peer requests at once.
 const SIGNATURES: usize = 64;
+/// Open requests for RSA-8192 at each edge node, per core: more than a lane of the signer holds.
+const EXPENSIVE: usize = cinnabar_edge::limits::RSA_QUEUE_PER_CORE + 32;
 
 /// One attack.
 pub struct Attack {
@@ -79,7 +81,7 @@ const fn costly(name: &'static str, run: fn(&mut DosTest, Deadline)) -> Attack {
 }
 
 /// All attacks in order; the first one shows the difference between two quiet periods.
-pub const ATTACKS: [Attack; 16] = [
+pub const ATTACKS: [Attack; 17] = [
     free("nobody", |_, until| thread::sleep(until.left())),
     free("silent visitors, one address", |dos, until| silent_visitors(dos, From::One, until)),
     free("silent visitors, many addresses", |dos, until| silent_visitors(dos, From::Many, until)),
@@ -99,6 +101,7 @@ pub const ATTACKS: [Attack; 16] = [
     costly("replicas that join and leave", replicas),
     costly("a disk that fills", full_disk),
     costly("a service's bulk load", bulk_load),
+    costly("a zone with RSA-8192", expensive_key),
 ];
 
 fn terminators(dos: &DosTest) -> Vec<SocketAddr> {
@@ -290,18 +293,7 @@ fn greedy_peer(dos: &mut DosTest, until: Deadline) {
     let tls = tls_of(dos, "edge", "cdg-1", &env);
     let (local, address) = (peer.socket(), asked.signer.to_string());
     attack(async move {
-        let found = EdgeClient::new(&local).certificates(HOST).await.unwrap().remove(0);
-        let request = SignRequest {
-            id: 0,
-            zone: found.zone,
-            certificate: found.id,
-            spki_sha256: found.spki_sha256.as_ref().try_into().unwrap(),
-            scheme: Scheme::EcdsaSecp256r1Sha256,
-            input: Input::certificate_verify(&[7; 32]),
-            budget: BUDGET_DEFAULT,
-            client: None,
-            traceparent: String::new(),
-        };
+        let request = request_for(&EdgeClient::new(&local), HOST, Scheme::EcdsaSecp256r1Sha256).await;
         let client = EdgeClient::over(tls.channel(&address, &[Role::Edge], None, env.net));
         let mut asking = JoinSet::new();
         for _ in 0..SIGNATURES {
@@ -311,6 +303,56 @@ fn greedy_peer(dos: &mut DosTest, until: Deadline) {
                     let _ = client.sign(request.clone()).await;
                 }
             });
+        }
+        asking.join_all().await;
+    });
+}
+
+/// A request for a signature with the key of a site.
+async fn request_for(node: &EdgeClient, host: &str, scheme: Scheme) -> SignRequest {
+    let found = node.certificates(host).await.unwrap().remove(0);
+    SignRequest {
+        id: 0,
+        zone: found.zone,
+        certificate: found.id,
+        spki_sha256: found.spki_sha256.as_ref().try_into().unwrap(),
+        scheme,
+        input: Input::certificate_verify(&[7; 32]),
+        budget: BUDGET_DEFAULT,
+        client: None,
+        traceparent: String::new(),
+    }
+}
+
+/// A zone with the most expensive key, whose visitors request more signatures than any edge node can make or forward.
+fn expensive_key(dos: &mut DosTest, until: Deadline) {
+    let (zone, host, length) = ("expensive", "expensive.example", until.left());
+    let (fixture, key) = (&dos.fixture, cinnabar_harness::process::root().join("authority/testdata/rsa8192.key"));
+    let pair = rcgen::KeyPair::from_pem(&std::fs::read_to_string(&key).unwrap()).unwrap();
+    let (certificate, _) = fixture.certificate_for(zone, &[host], &pair);
+    let token = fixture.core.directory.join("expensive.token");
+    cinnabar_runtime::file::write_synced(&token, fixture.core.zone(zone, host, &[]).as_bytes(), 0o600, true).unwrap();
+    let add = ["cert", "add", zone, "--certificate", &certificate, "--key-file", key.to_str().unwrap()];
+    let policy = ["--policy", POLICY, "--acknowledge", "few-holders"];
+    fixture.core.ask_as_customer(&[&add[..], &policy[..]].concat(), &token).unwrap();
+    fixture.await_served(host);
+    // The upload takes a good part of a short attack.
+    let (until, count) = (Deadline::after(length), EXPENSIVE * cinnabar_harness::machine::cpus());
+    attack(async {
+        let mut asking = JoinSet::new();
+        for edge in &fixture.edges {
+            let client = EdgeClient::new(&edge.socket());
+            let request = request_for(&client, host, Scheme::RsaPssRsaeSha256).await;
+            for n in 0..count {
+                let (client, request) = (client.clone(), request.clone());
+                asking.spawn(async move {
+                    sleep(AGAIN.mul_f64(n as f64 / count as f64)).await;
+                    while !until.passed() {
+                        let _ = timeout(until.left(), client.sign(request.clone())).await;
+                        sleep(AGAIN.min(until.left())).await;
+                    }
+                });
+            }
         }
         asking.join_all().await;
     });

@@ -26,7 +26,9 @@ use cinnabar_harness::report::hundredths;
 
 /// The site that is visited.
 pub const HOST: &str = "shop.example";
-/// Policy of its key: only some of the data centers may hold it.
+/// A site with an RSA key, in the same zone.
+const RSA_HOST: &str = "rsa.shop.example";
+/// Policy of their keys: only some of the data centers may hold them.
 pub const POLICY: &str = "region: EU and (not country: FR)";
 /// The zone of the uploads, and its domain.
 const ZONE: (&str, &str) = ("honest", "honest.example");
@@ -36,6 +38,8 @@ const TABLE: (&str, &str) = ("honest", "service/honest/page");
 const VISITORS: usize = 2;
 /// Time between two visits, and between two reads.
 const VISIT_INTERVAL: Duration = Duration::from_millis(40);
+/// Time between two visits of the site with an RSA key.
+const RSA_INTERVAL: Duration = Duration::from_millis(120);
 /// Time between two uploads.
 const UPLOAD_INTERVAL: Duration = Duration::from_millis(200);
 /// Time between two actions of the operator.
@@ -48,6 +52,8 @@ const ANSWER_MAX: Duration = Duration::from_secs(30);
 pub enum Kind {
     /// A handshake with every check, and a request.
     Visit,
+    /// The same with an RSA key.
+    RsaVisit,
     /// A new certificate.
     Upload,
     /// Two reads of an edge node's copy of the store, one of them in a namespace.
@@ -57,13 +63,14 @@ pub enum Kind {
 }
 
 /// All kinds of actions.
-pub const KINDS: [Kind; 4] = [Kind::Visit, Kind::Upload, Kind::Read, Kind::Operate];
+pub const KINDS: [Kind; 5] = [Kind::Visit, Kind::RsaVisit, Kind::Upload, Kind::Read, Kind::Operate];
 
 impl Kind {
     /// Name for the table.
     pub fn name(self) -> &'static str {
         match self {
             Self::Visit => "handshake",
+            Self::RsaVisit => "RSA handshake",
             Self::Upload => "upload",
             Self::Read => "local read",
             Self::Operate => "operator",
@@ -134,7 +141,9 @@ impl Honest {
     /// Starts users of a running system, with enough uploads for this time.
     pub fn begin(fixture: &EdgeFixture, length: Duration) -> Self {
         fixture.upload("visited", &[HOST], false, POLICY);
+        fixture.upload("visited-rsa", &[RSA_HOST], true, POLICY);
         fixture.await_served(HOST);
+        fixture.await_served(RSA_HOST);
         let (cluster, voter) = (&fixture.core.cluster, fixture.core.cluster.await_leader(None));
         cluster.operate(&voter, ["namespace", "create", TABLE.0]).unwrap();
         cluster.operate(&voter, ["kv", "put", TABLE.1, "1"]).unwrap();
@@ -145,6 +154,8 @@ impl Honest {
                 let (visitor, at) = (fixture.visitor().forgetful(), edge.visitors);
                 all.employ(Kind::Visit, VISIT_INTERVAL, move || visitor.visit(HOST, at).map(drop));
             }
+            let (visitor, at) = (fixture.visitor().forgetful(), edge.visitors);
+            all.employ(Kind::RsaVisit, RSA_INTERVAL, move || visitor.visit(RSA_HOST, at).map(drop));
             let (runtime, socket) = (runtime(), edge.dir.join("kv.sock"));
             let store = runtime.block_on(async { Store::over_socket(&socket, ANSWER_MAX) });
             let read = move || {

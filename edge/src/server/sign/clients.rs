@@ -36,9 +36,9 @@ impl SignService {
         check_shape(&cert, &request)?;
         self.check_input(&cert, &request, Some(&params.data_center))?;
         self.check_throttle(&zone)?;
-        params.rates.take_key(&zone, &id)?;
+        params.rates.take_key(&params.me, &zone, &id)?;
         match params.keys.key(&cert).await {
-            Ok(key) => self.sign_here(key, request, arrived, Lane::Forwarded).await,
+            Ok(key) => self.sign_here(&zone, key, request, arrived, Lane::Forwarded).await,
             Err(rejection) if rejection.code == RejectionCode::NotPermitted => {
                 params.router.sign(&request, &params.records.holders(&cert), arrived + request.budget).await
             }

@@ -73,7 +73,14 @@ impl Bench {
     fn work(&self, key: &Arc<SigningKey>, lane: Lane) -> Work {
         let scheme = if key.is_rsa() { Scheme::RsaPssRsaeSha256 } else { Scheme::EcdsaSecp256r1Sha256 };
         let input = Input::Message(Bytes::from_static(MESSAGE));
-        Work { key: key.clone(), scheme, input, deadline: SystemClock.now() + TIMEOUT, lane }
+        Work {
+            zone: "shop".parse().unwrap(),
+            key: key.clone(),
+            scheme,
+            input,
+            deadline: SystemClock.now() + TIMEOUT,
+            lane,
+        }
     }
 
     fn rsa(&self, lane: Lane) -> impl Future<Output = Result<Vec<u8>, Rejection>> {
@@ -84,7 +91,7 @@ impl Bench {
     async fn occupied(&self) -> impl Future<Output = Result<Vec<u8>, Rejection>> {
         let mut first = Box::pin(self.rsa(Lane::Forwarded));
         assert!((&mut first).now_or_never().is_none());
-        while self.signer.rsa.waiting() > 0 {
+        while self.signer.rsa.has_waiting() {
             tokio::task::yield_now().await;
         }
         first
@@ -130,6 +137,43 @@ async fn local_requests_go_before_those_of_peers() {
 }
 
 #[tokio::test]
+async fn a_zone_that_fills_the_local_lane_starves_no_other_zone_in_either_lane() {
+    let bench = Bench::new();
+    let first = bench.occupied().await;
+    let mut flood: Vec<_> = (0..RSA_QUEUE_PER_CORE).map(|_| Box::pin(bench.rsa(Lane::Local))).collect();
+    assert!(flood.iter_mut().all(|work| work.now_or_never().is_none()));
+    let quiet = |lane| Work { zone: "quiet".parse().unwrap(), ..bench.work(&bench.rsa, lane) };
+    let mut quiet = [Lane::Local, Lane::Forwarded].map(|lane| Box::pin(bench.signer.sign(quiet(lane))));
+    let waits = quiet.iter_mut().all(|work| work.now_or_never().is_none());
+    let newest = flood.pop().unwrap().now_or_never();
+    // The first job, four local ones, and one of a peer.
+    bench.gate.open(6);
+    let signed = join_all(quiet).await;
+    bench.gate.open(usize::MAX / 2);
+    assert!(waits && signed.iter().all(Result::is_ok));
+    assert_eq!(newest.expect("it made room").unwrap_err().code, RejectionCode::Overloaded);
+    first.await.unwrap();
+}
+
+#[tokio::test]
+async fn a_peer_gets_a_rejection_before_its_deadline_while_no_worker_is_free() {
+    let bench = Bench::new();
+    let _first = bench.occupied().await;
+    tokio::time::pause();
+    let (begun, answer) = (Instant::now(), bench.rsa(Lane::Forwarded).await);
+    bench.gate.open(usize::MAX / 2);
+    assert_eq!(answer.unwrap_err().code, RejectionCode::Deadline);
+    assert!(begun.elapsed() < TIMEOUT);
+}
+
+#[test]
+fn the_cost_of_rsa_grows_with_the_cube_of_its_size() {
+    let bench = Bench::new();
+    let large = Arc::new(SigningKey::from_pem(include_bytes!("../../../../authority/testdata/rsa8192.key")).unwrap());
+    assert_eq!([&bench.rsa, &large].map(|key| bench.work(key, Lane::Local).cost()), [1, 64]);
+}
+
+#[tokio::test]
 async fn an_expired_request_is_not_signed() {
     let bench = Bench::new();
     let first = bench.occupied().await;
@@ -165,7 +209,7 @@ async fn an_abandoned_request_is_not_signed_and_shutdown_answers_the_rest() {
     let first = bench.occupied().await;
     let (answer, answered) = oneshot::channel();
     let job = Job { work: bench.work(&bench.rsa, Lane::Local), queued: SystemClock.now(), answer };
-    bench.signer.rsa.push(job).unwrap();
+    bench.signer.rsa.push(job);
     bench.signer.rsa.close();
     assert!(answered.await.is_err(), "the signer's end is the waiting one's");
     bench.gate.open(1);
@@ -178,12 +222,12 @@ async fn a_peer_is_served_on_its_thread_only_with_a_permit_and_after_waiting_loc
     let push = |lane| {
         let (answer, answered) = oneshot::channel();
         let work = bench.work(&bench.p256, lane);
-        bench.signer.ec.push(Job { work, queued: SystemClock.now(), answer }).unwrap();
+        bench.signer.ec.push(Job { work, queued: SystemClock.now(), answer });
         answered
     };
     // The only worker takes this job and cannot continue.
     let first = push(Lane::Forwarded);
-    while bench.signer.ec.waiting() > 0 {
+    while bench.signer.ec.has_waiting() {
         tokio::task::yield_now().await;
     }
     let of_peer = || Box::pin(bench.signer.sign(bench.work(&bench.p256, Lane::Forwarded)));
@@ -207,13 +251,14 @@ fn a_key_that_cannot_sign_is_no_fault_of_the_machine() {
     let pkcs8 = include_bytes!("../../../testdata/rsa-composite-factor.der");
     let key = Arc::new(SigningKey::from_pkcs8(pkcs8).unwrap());
     let (scheme, input) = (Scheme::RsaPssRsaeSha256, Input::Message(Bytes::from_static(b"handshake")));
-    let work = Work { key, scheme, input, deadline: SystemClock.now(), lane: Lane::Local };
+    let work =
+        Work { zone: "shop".parse().unwrap(), key, scheme, input, deadline: SystemClock.now(), lane: Lane::Local };
     assert_eq!(work.sign().unwrap_err().code, RejectionCode::UnknownCertificate);
 }
 
 impl Pool {
-    fn waiting(&self) -> usize {
+    fn has_waiting(&self) -> bool {
         let lanes = self.lanes.lock();
-        lanes.local.len() + lanes.forwarded.len()
+        !lanes.local.is_empty() || !lanes.forwarded.is_empty()
     }
 }

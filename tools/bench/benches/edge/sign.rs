@@ -8,6 +8,7 @@ use aws_lc_rs::encoding::{AsDer, Pkcs8V1Der};
 use aws_lc_rs::rand::SystemRandom;
 use aws_lc_rs::rsa::{KeyPair as RsaKey, KeySize};
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
+use cinnabar_authority_api::ZoneId;
 use cinnabar_edge::signer::{Lane, SignMetrics, Signer, SigningKey, Work};
 use cinnabar_edge_api::{Input, Rejection, Scheme};
 use cinnabar_harness::machine::cpus;
@@ -104,7 +105,9 @@ pub fn run(plan: &Plan) -> Fallible<Vec<Value>> {
             for (n, lane) in [(1, Lane::Local), (2, Lane::Forwarded)] {
                 let (key, input) = (key.clone(), input.clone());
                 let deadline = SystemClock.now() + Duration::from_secs(60);
-                let work = move || Work { key: key.clone(), scheme, input: input.clone(), deadline, lane };
+                let zone: ZoneId = "shop".parse()?;
+                let work =
+                    move || Work { zone: zone.clone(), key: key.clone(), scheme, input: input.clone(), deadline, lane };
                 figures[n].push(queued(span, &signer, work)?);
             }
         }
