@@ -203,7 +203,8 @@ fn descriptors_needed(conf: &EdgeConfig) -> usize {
     let listener =
         conf.keyless.files().ok().flatten().map_or(0, |_| LISTENER_HANDSHAKES_MAX + LISTENER_CONNECTIONS_MAX);
     let listed = listed_users(conf).len() * conf.local.connections_per_user_max as usize;
-    let local = listed + LOCAL_CONNECTIONS_MAX + REFUSED_CONNECTIONS_MAX;
+    // A plain connection has a second descriptor while its caller does not read.
+    let local = 2 * (listed + LOCAL_CONNECTIONS_MAX) + REFUSED_CONNECTIONS_MAX;
     // Two ports, that of the copy and that for peers, and outgoing connections to peers: at most as many as a port has.
     2 * AcceptorLimits::default().descriptors() + peer_limits().descriptors() + LINK_SOCKETS_MAX + listener + local
 }

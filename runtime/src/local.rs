@@ -1,28 +1,24 @@
-//! Connections to a Unix socket, bounded for each user of this machine and in total.
+//! Unix sockets, and the users at their other end.
 //!
-//! Invariant: no user can take the slots of another. Every user who can reach the socket's directory may connect; the
-//! kernel reports the user; above a bound the newest connection is closed. A socket that all users are meant to read
-//! has [`Slots`] instead, where idle connections make way.
+//! Every user who can reach a socket's directory may connect; the kernel reports the user. A socket that all users are
+//! meant to read has [`Slots`], where idle connections make way.
 
+mod quiet;
 mod slots;
 
 use std::future::poll_fn;
 use std::io;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::path::Path;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::Context;
 
-use futures::Stream;
 use parking_lot::Mutex;
-use tokio::io::{AsyncRead, DuplexStream, ReadBuf};
+use tokio::io::{AsyncReadExt, DuplexStream};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::mpsc::UnboundedReceiver;
-use tonic::transport::server::Connected;
 
+use self::quiet::Quiet;
 pub use self::slots::{Busy, Slot, SlotLimits, SlotMetrics, Slots};
-use crate::accept::next_connection;
-use crate::admission::{Full, Permit};
 use crate::env::BoxIo;
 use crate::{file, simulation, users};
 
@@ -71,17 +67,66 @@ impl LocalListener {
     /// # Errors
     /// The operating system's error.
     pub async fn accept(&self) -> io::Result<(BoxIo, LocalPeer)> {
+        self.accept_undecided().await.map(|(accepted, peer)| (accepted.into_stream(), peer))
+    }
+
+    /// As [`LocalListener::accept`], for a socket with several protocols.
+    ///
+    /// # Errors
+    /// The operating system's error.
+    pub async fn accept_undecided(&self) -> io::Result<(Accepted, LocalPeer)> {
         match &self.0 {
             Kind::Unix(listener) => {
                 let (stream, _) = listener.accept().await?;
                 let peer = LocalPeer::of(&stream)?;
-                Ok((Box::new(stream), peer))
+                Ok((Accepted::Unix(stream), peer))
             }
             Kind::Simulated(calls) => {
                 let next = |cx: &mut Context<'_>| calls.lock().poll_recv(cx);
                 let stream = poll_fn(next).await.ok_or(io::ErrorKind::NotConnected)?;
-                Ok((Box::new(stream), LocalPeer::own()))
+                Ok((Accepted::Simulated(stream), LocalPeer::own()))
             }
+        }
+    }
+}
+
+/// A connection whose protocol is not known yet.
+pub enum Accepted {
+    /// Over a real socket.
+    Unix(UnixStream),
+    /// In a simulation.
+    Simulated(DuplexStream),
+}
+
+impl Accepted {
+    /// Reads one byte.
+    ///
+    /// # Errors
+    /// The operating system's error; also if the caller has disconnected.
+    pub async fn read_byte(&mut self) -> io::Result<u8> {
+        match self {
+            Self::Unix(stream) => stream.read_u8().await,
+            Self::Simulated(stream) => stream.read_u8().await,
+        }
+    }
+
+    /// The stream for any protocol.
+    #[must_use]
+    pub fn into_stream(self) -> BoxIo {
+        match self {
+            Self::Unix(stream) => Box::new(stream),
+            Self::Simulated(stream) => Box::new(stream),
+        }
+    }
+
+    /// The stream for single small requests, with one wake-up less for each. While full, it has a second descriptor.
+    ///
+    /// # Errors
+    /// The operating system's error.
+    pub fn into_quiet_stream(self) -> io::Result<BoxIo> {
+        match self {
+            Self::Unix(stream) => Ok(Box::new(Quiet::new(stream)?)),
+            Self::Simulated(stream) => Ok(Box::new(stream)),
         }
     }
 }
@@ -157,88 +202,4 @@ pub async fn dial(path: &Path) -> io::Result<(BoxIo, LocalPeer)> {
     let stream = UnixStream::connect(path).await?;
     let peer = LocalPeer::of(&stream)?;
     Ok((Box::new(stream), peer))
-}
-
-/// The connections that `admit` has room for, each with its permit; it is asked with the number of the user. Never ends
-/// and never yields an error.
-pub fn connections(
-    listener: LocalListener,
-    admit: impl Fn(u32) -> Result<Permit<u32>, Full>,
-) -> impl Stream<Item = io::Result<LocalConnection>> {
-    futures::stream::unfold((listener, admit), |(listener, admit)| async move {
-        loop {
-            let (stream, peer) = next_connection("local", || listener.accept()).await;
-            if let Some(connection) = LocalConnection::admit(stream, peer, &admit) {
-                return Some((Ok(connection), (listener, admit)));
-            }
-        }
-    })
-}
-
-/// A connection of one user of this machine. Dropping it makes room for another.
-pub struct LocalConnection {
-    stream: BoxIo,
-    peer: LocalPeer,
-    _permit: Permit<u32>,
-}
-
-impl LocalConnection {
-    /// None, and the stream closed, when there is no room.
-    fn admit(stream: BoxIo, peer: LocalPeer, admit: &impl Fn(u32) -> Result<Permit<u32>, Full>) -> Option<Self> {
-        match admit(peer.user) {
-            Ok(permit) => Some(Self { stream, peer, _permit: permit }),
-            Err(full) => {
-                // At debug level: a refused caller can connect again as often as it likes.
-                tracing::debug!(user = peer.user, %full, "refused a local connection");
-                None
-            }
-        }
-    }
-}
-
-impl Connected for LocalConnection {
-    type ConnectInfo = LocalPeer;
-
-    fn connect_info(&self) -> LocalPeer {
-        self.peer
-    }
-}
-
-impl AsyncRead for LocalConnection {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-crate::forward_async_write!(LocalConnection, stream);
-
-#[cfg(test)]
-mod tests {
-    use std::pin::pin;
-
-    use futures::StreamExt;
-    use tokio::io::AsyncReadExt;
-
-    use super::*;
-    use crate::admission::Admission;
-
-    #[tokio::test]
-    async fn a_user_has_a_bounded_number_of_connections() {
-        let directory = tempfile::tempdir().unwrap();
-        let path = directory.path().join("socket");
-        let open = Admission::new(8, 2);
-        let mut accepted = pin!(connections(bind(&path, None).unwrap(), |user| open.try_admit(user)));
-        let _clients = [UnixStream::connect(&path).await.unwrap(), UnixStream::connect(&path).await.unwrap()];
-        let first = accepted.next().await.unwrap().unwrap();
-        let _second = accepted.next().await.unwrap().unwrap();
-        let mut refused = UnixStream::connect(&path).await.unwrap();
-        let mut byte = [0];
-        tokio::select! {
-            _ = accepted.next() => panic!("a third connection was accepted"),
-            read = refused.read(&mut byte) => assert_eq!(read.unwrap(), 0, "it is closed"),
-        }
-        drop(first);
-        let _client = UnixStream::connect(&path).await.unwrap();
-        assert!(accepted.next().await.unwrap().is_ok(), "a closed connection makes room");
-    }
 }

@@ -18,7 +18,7 @@ use cinnabar_runtime::env::BoxIo;
 use cinnabar_runtime::local::{LocalListener, LocalPeer};
 use cinnabar_runtime::telemetry::Counted;
 use cinnabar_runtime::{Admission, Permit, Shutdown};
-use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc::UnboundedSender;
 use tokio::time::timeout;
 use tonic::transport::server::Connected;
@@ -52,17 +52,19 @@ impl Socket {
     pub(super) async fn accept(self, grpc: UnboundedSender<Connection>, shutdown: &Shutdown) {
         let open = Open::new(self.listed, self.connections_per_user_max as usize);
         loop {
-            let (stream, peer) = next_connection("local", || self.listener.accept()).await;
+            let (mut accepted, peer) = next_connection("local", || self.listener.accept_undecided()).await;
             let is_listed = open.listed.contains(&peer.user);
             let Some((_permit, refusal)) = open.admit(peer.user) else { continue };
             let _counted = metrics::local_connection(is_listed);
-            let mut connection = Connection { stream, first: None, peer, _permit, _counted };
             let (plain, grpc, stop) = (self.plain.clone(), grpc.clone(), shutdown.clone());
             shutdown.spawn(async move {
-                let first = stop.run_or_stop(timeout(LOCAL_REQUEST_WAIT_MAX, connection.stream.read_u8())).await;
+                let first = stop.run_or_stop(timeout(LOCAL_REQUEST_WAIT_MAX, accepted.read_byte())).await;
                 let Some(Ok(Ok(first))) = first else { return };
-                connection.first = Some(first);
-                match (plain.filter(|_| first == PREFACE[0]), refusal) {
+                let plain = plain.filter(|_| first == PREFACE[0]);
+                let stream = if plain.is_some() { accepted.into_quiet_stream() } else { Ok(accepted.into_stream()) };
+                let Ok(stream) = stream else { return };
+                let connection = Connection { stream, first: Some(first), peer, _permit, _counted };
+                match (plain, refusal) {
                     (Some(plain), None) => plain.serve(connection, peer.user, is_listed, &stop).await,
                     (Some(_), Some(refusal)) => close(connection, Vec::new(), refusal).await,
                     // An error means that the server has stopped.
