@@ -46,6 +46,13 @@ class Go(rig.Case):
         go("vet", "./...")
         go("test", "-vet=off", ".")
 
+    def test_the_page_prints_lines_of_the_examples(self):
+        page = (rig.ROOT / "docs/servers.md").read_text()
+        for language, file in [("go", "edge/go/example/main.go"), ("rust", "edge/rustls/examples/server.rs")]:
+            source = (rig.ROOT / file).read_text()
+            for line in re.search(f"```{language}\n(.*?)```", page, re.DOTALL)[1].splitlines():
+                self.assertIn(line.partition("//")[0].strip(), source)
+
     def test_every_kind_of_key_serves_both_versions_and_stays_out_of_memory(self):
         server = self.start()
         for site in self.system.sites():
