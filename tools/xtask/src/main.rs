@@ -123,6 +123,8 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<S
     // The last three are in no production program: they talk to valgrind, count allocations and seed aws-lc.
     let homes = [
         "abe/src/curve/ffi.rs",
+        "edge/provider/src/ffi.rs",
+        "edge/provider/src/ffi",
         "runtime/src/allocator.rs",
         "runtime/src/mapped.rs",
         "abe/examples/constant_time.rs",
@@ -137,7 +139,8 @@ fn unsafe_code_stays_in_its_files_and_every_block_has_a_reason(found: &mut Vec<S
             if !line.contains("unsafe {") {
                 continue;
             }
-            require!(found, homes.contains(&path.as_path()), "{}: unsafe code is not allowed here", path.display());
+            let is_at_home = homes.iter().any(|home| path.starts_with(home));
+            require!(found, is_at_home, "{}: unsafe code is not allowed here", path.display());
             let reason = lines[..n].iter().rev().take(5).any(|line| line.trim_start().starts_with("// SAFETY:"));
             require!(found, reason, "{}:{}: unsafe without a reason", path.display(), n + 1);
         }
@@ -189,6 +192,7 @@ const ARROWS: &[(&str, &str)] = &[
     ("keyless/server", "runtime keyless edge/api"),
     ("edge/api", "runtime"),
     ("edge/rustls", "runtime edge/api"),
+    ("edge/provider", ""),
     ("edge/terminator", "runtime edge/api edge/rustls"),
     ("edge", "abe runtime kv/api kv keyless edge/api authority/api"),
     ("authority/api", "abe runtime"),
