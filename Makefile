@@ -117,6 +117,11 @@ test-servers: for-servers ## nginx, HAProxy, Apache and Go with real edge nodes;
 demo-servers: for-servers ## Debian's nginx and HAProxy serve with a key that they never see; CHECK=1 checks and stops
 	@python3 -B tests/servers/demo.py $(or $(BIN),target/debug/cinnabar) $(if $(CHECK),--check)
 
+.PHONY: nginx-module
+nginx-module: ## the module for Debian's nginx, in target/nginx
+	@scripts/setup servers
+	@scripts/nginx-module
+
 for-servers:
 	@scripts/setup servers
 	@$(if $(BIN),,$(CARGO) build $(PACKAGES) --bins --lib)
