@@ -75,7 +75,7 @@ fn decode(mut bytes: &[u8]) -> VecDeque<Milestone> {
             break;
         }
         let milestone = Milestone { index: number(8), log_bytes: number(16), payload: Bytes::copy_from_slice(payload) };
-        kept.retain(|older| older.index < milestone.index);
+        kept.truncate(kept.partition_point(|older| older.index < milestone.index));
         kept.push_back(milestone);
         bytes = rest;
     }

@@ -72,7 +72,7 @@ pub trait DiskFile: Send + Sync + 'static {
     fn sync_all(&self) -> io::Result<()>;
     /// Returns once its bytes and its length are on disk.
     fn sync_data(&self) -> io::Result<()>;
-    /// The bytes of a file that is never changed again. They stay readable after it is closed or removed.
+    /// The bytes of a file that is not changed while they are held. They stay readable after it is closed or removed.
     fn map(&self) -> io::Result<Mapped> {
         let mut bytes = vec![0; usize::try_from(self.length()?).map_err(io::Error::other)?];
         let mut at = 0;

@@ -21,7 +21,7 @@ enum Backing {
 
 impl Mapped {
     pub(crate) fn of(file: &std::fs::File) -> io::Result<Self> {
-        // SAFETY: the file is in a directory that this process has locked, and is never written or truncated again.
+        // SAFETY: the file is in a directory that this process has locked, and is not changed while it is mapped.
         let map = unsafe { Mmap::map(file) }?;
         // A process that locks its memory (`memory::protect`) must not keep every page that it has read.
         let _ = map.unlock();

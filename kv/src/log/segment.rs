@@ -172,8 +172,9 @@ pub fn open(dir: &Path, first: u64, last_segment: bool, durable: u64) -> Result<
     if length > 4 * SEGMENT_BYTES {
         return Err(LogError::Damaged { index: first, segment: path, offset: 0 });
     }
-    let mut bytes = vec![0; usize::try_from(length).expect("bounded above")];
-    file.read_exact_at(&mut bytes, 0).map_err(|error| LogError::io("read", &path, error))?;
+    // Nothing writes to the file before this function returns.
+    let bytes = file.map().and_then(|bytes| bytes.load(0..bytes.len()).map(|()| bytes));
+    let bytes = bytes.map_err(|error| LogError::io("read", &path, error))?;
     let damaged = |index, offset: usize| LogError::Damaged { index, segment: path.clone(), offset: offset as u64 };
 
     // This check comes before any that may take the segment for torn, and remove it.

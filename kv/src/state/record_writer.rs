@@ -213,7 +213,7 @@ impl RecordWriter {
         let due = if is_wasteful { sizes.len() } else { runs::due(sizes.into_iter(), is_calm) };
         if due > 1 {
             let inputs = self.layers.split_off(self.layers.len() - due).into_iter().rev().map(|layer| layer.run);
-            self.layers.push(Layer { inputs: inputs.collect(), ..Layer::of(Run::new()) });
+            self.layers.push(Layer::merging(inputs.collect()));
         }
     }
 

@@ -5,7 +5,7 @@
 //! memory and disk space, delays no flush for long, and continues after a restart.
 
 use std::cmp::Ordering;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use cinnabar_runtime::simulation;
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,44 @@ pub fn table_for<'a>(run: &'a [Arc<Table>], key: &[u8]) -> Option<&'a Table> {
     Some(&run[before_last.partition_point(|table| table.index.last_key[..] < *key)])
 }
 
+/// The last keys of a run's tables in a few cache lines: their common prefix, and the next 8 bytes of each. A search of
+/// the tables themselves waits for the memory twice at each step.
+#[derive(Debug, Clone)]
+struct LastKeys {
+    prefix: Vec<u8>,
+    /// Without the last table, which gets all greater keys.
+    words: Vec<u64>,
+}
+
+/// The first 8 bytes, padded with zeros. A smaller key never has a greater word.
+#[inline]
+fn word(key: &[u8]) -> u64 {
+    let padded = || std::array::from_fn(|n| key.get(n).copied().unwrap_or(0));
+    u64::from_be_bytes(key.first_chunk().copied().unwrap_or_else(padded))
+}
+
+impl LastKeys {
+    fn of(run: &[Arc<Table>]) -> Self {
+        let keys: Vec<&[u8]> = run[..run.len().saturating_sub(1)].iter().map(|t| &t.index.last_key[..]).collect();
+        let (first, last) = keys.first().copied().zip(keys.last().copied()).unwrap_or_default();
+        let common = first.iter().zip(last).take_while(|(a, b)| a == b).count();
+        Self { prefix: first[..common].to_vec(), words: keys.iter().map(|key| word(&key[common..])).collect() }
+    }
+
+    /// As [`table_for`], in the run that it was made of.
+    #[inline]
+    fn table_for<'a>(&self, run: &'a [Arc<Table>], key: &[u8]) -> Option<&'a Table> {
+        let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
+            return if *key < self.prefix[..] { run.first() } else { run.last() }.map(Arc::as_ref);
+        };
+        let word = word(rest);
+        let first = self.words.partition_point(|other| *other < word);
+        let is_tie = self.words.get(first) == Some(&word);
+        let last = if is_tie { self.words.partition_point(|other| *other <= word) } else { first };
+        table_for(run.get(first..=last)?, key)
+    }
+}
+
 /// Size at which a table is closed, in bytes.
 pub fn table_bytes() -> usize {
     if simulation::is_on() { SIMULATED_TABLE_BYTES } else { TABLE_BYTES }
@@ -50,12 +88,20 @@ pub struct Layer<T = Arc<Table>> {
     pub from: Vec<u8>,
     /// The runs that are being merged, the newest first.
     pub inputs: Vec<Run<T>>,
+    /// Of `run`, from its first search on.
+    #[serde(skip)]
+    last_keys: OnceLock<LastKeys>,
 }
 
 impl<T> Layer<T> {
     /// A layer of one run.
     pub fn of(run: Run<T>) -> Self {
-        Self { run, from: Vec::new(), inputs: Vec::new() }
+        Self { run, from: Vec::new(), inputs: Vec::new(), last_keys: OnceLock::new() }
+    }
+
+    /// A layer that begins to merge these runs, of which the newest is the first.
+    pub fn merging(inputs: Vec<Run<T>>) -> Self {
+        Self { inputs, ..Self::of(Run::new()) }
     }
 
     /// All its tables.
@@ -67,7 +113,8 @@ impl<T> Layer<T> {
     pub fn try_map<U, E>(&self, mut convert: impl FnMut(&T) -> Result<U, E>) -> Result<Layer<U>, E> {
         let mut map = |run: &Run<T>| run.iter().map(&mut convert).collect::<Result<Run<U>, E>>();
         let run = map(&self.run)?;
-        Ok(Layer { run, from: self.from.clone(), inputs: self.inputs.iter().map(map).collect::<Result<_, E>>()? })
+        let inputs = self.inputs.iter().map(map).collect::<Result<_, E>>()?;
+        Ok(Layer { from: self.from.clone(), inputs, ..Layer::of(run) })
     }
 }
 
@@ -75,18 +122,23 @@ impl Layer {
     /// Looks a key up, as [`Table::get`] does.
     #[inline]
     pub fn get(&self, key: HashedKey<'_>) -> Result<Option<Option<Entry<'_>>>, StoreError> {
-        for run in self.runs_for(key.bytes) {
-            if let found @ Some(_) = get(run, key)? {
+        for table in self.tables_for(key.bytes) {
+            if let found @ Some(_) = table.get(key)? {
                 return Ok(found);
             }
         }
         Ok(None)
     }
 
-    /// The runs that count for this key, the newest first.
+    /// The tables that can have this key, the newest first.
     #[inline]
-    pub fn runs_for(&self, key: &[u8]) -> &[Run] {
-        if self.inputs.is_empty() || *key < self.from[..] { std::slice::from_ref(&self.run) } else { &self.inputs }
+    pub fn tables_for<'a>(&'a self, key: &[u8]) -> impl Iterator<Item = &'a Table> {
+        let (merged, inputs) = if self.inputs.is_empty() || *key < self.from[..] {
+            (self.last_keys.get_or_init(|| LastKeys::of(&self.run)).table_for(&self.run, key), &[][..])
+        } else {
+            (None, &self.inputs[..])
+        };
+        merged.into_iter().chain(inputs.iter().filter_map(move |run| table_for(run, key)))
     }
 
     /// Merges the keys of one more table. In the oldest layer, deletions have nothing to hide, and are dropped.
@@ -107,6 +159,7 @@ impl Layer {
             }
         };
         self.run.extend(builder.finish());
+        self.last_keys.take();
         for run in &mut self.inputs {
             run.retain(|table| from.as_ref().is_some_and(|from| table.index.last_key >= *from));
         }
@@ -221,5 +274,36 @@ impl<'a> Merge<'a> {
             self.used.push(n);
         }
         Ok(Some((&least.key, least.entry)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::collection::{btree_set, vec};
+    use proptest::prelude::*;
+
+    use super::*;
+
+    /// Keys that are often prefixes of each other, and often equal in their first 8 bytes.
+    fn key() -> impl Strategy<Value = Vec<u8>> {
+        (0..12usize, vec(0..3u8, 1..4)).prop_map(|(ones, rest)| [vec![1; ones], rest].concat())
+    }
+
+    proptest! {
+        #[test]
+        fn the_list_of_last_keys_finds_the_same_table(stored in btree_set(key(), 0..8), wanted in vec(key(), 40)) {
+            let table = |key: &Vec<u8>| {
+                let mut builder = Builder::with_capacity(0);
+                builder.push(key, None);
+                builder.finish()
+            };
+            let run: Run = stored.iter().filter_map(table).collect();
+            let last_keys = LastKeys::of(&run);
+            for key in wanted.iter().chain(&stored) {
+                let found = [last_keys.table_for(&run, key), table_for(&run, key)];
+                let [fast, slow] = found.map(|table| table.map(std::ptr::from_ref));
+                prop_assert_eq!(fast, slow, "{:?}", key);
+            }
+        }
     }
 }

@@ -60,9 +60,8 @@ impl Snapshot {
         let mut may_exist = vec![false; keys.len()];
         let mut tables = Vec::with_capacity(keys.len() * (self.memory.len() + self.tables.layers.len()));
         for (n, key) in keys.map(HashedKey::new).enumerate() {
-            let stored = self.tables.layers.iter().flat_map(|layer| layer.runs_for(key.bytes));
-            let all = self.memory.iter().map(|run| &**run).chain(stored);
-            all.filter_map(|run| runs::table_for(run, key.bytes)).for_each(|table| {
+            let stored = self.tables.layers.iter().flat_map(|layer| layer.tables_for(key.bytes));
+            self.memory.iter().filter_map(|run| runs::table_for(run, key.bytes)).chain(stored).for_each(|table| {
                 table.prefetch_bucket(key);
                 tables.push((n, table, key));
             });
