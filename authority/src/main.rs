@@ -25,8 +25,9 @@ use cinnabar_runtime::{Allocator, Env, ProcessError, memory};
 use clap::{Parser, Subcommand};
 use serde_json::{Value, json};
 
+/// The memory is locked, so the old copies of growing tables would stay.
 #[global_allocator]
-static ALLOCATOR: Allocator = Allocator;
+static ALLOCATOR: Allocator<{ 128 * 1024 }> = Allocator;
 
 /// The central authority: enrols machines, creates policy keys, accepts uploads, and signs records. `cinnabar-issuer`
 /// has the system secret keys.

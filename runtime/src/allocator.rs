@@ -1,25 +1,28 @@
 //! The allocator of our processes: mimalloc.
 //!
 //! Messages are allocated on one thread and freed on another, at every hop; with the system's allocator a voter spent a
-//! seventh of its time on that. This file may contain unsafe code, because the trait
-//! cannot be implemented otherwise; every function passes its arguments on unchanged.
+//! seventh of its time on that. This file may contain unsafe code, because the trait cannot be implemented otherwise.
 //!
-//! The system's allocator manages blocks of 32 MiB and more: it maps each separately, and unmaps it when it is freed.
-//! mimalloc keeps the mapping and only asks the kernel to take the pages back, and the kernel does not do that with
-//! locked pages ([`crate::memory`]): memory that Argon2 used once would stay allocated until the process ends.
+//! A huge block has its own mapping, which ends when it is freed. mimalloc keeps a mapping and only asks the kernel to
+//! take the pages back, and the kernel does not do that with locked pages ([`crate::memory`]): memory that Argon2 or a
+//! growing table used once would stay allocated until the process ends.
 #![allow(unsafe_code)]
 
-use std::alloc::{GlobalAlloc, Layout, System};
+use std::alloc::{GlobalAlloc, Layout};
+use std::ptr::null_mut;
 
 use mimalloc::MiMalloc;
+use rustix::mm::{MapFlags, MremapFlags, ProtFlags, mmap_anonymous, mremap, munmap};
 
-/// Smallest block in bytes that has its own mapping. glibc always maps blocks of this size separately
-/// (`DEFAULT_MMAP_THRESHOLD_MAX`).
+/// Smallest block in bytes that has its own mapping, unless the program chooses another size.
 const HUGE_BYTES: usize = 32 * 1024 * 1024;
+/// Every mapping is aligned to this.
+const PAGE_BYTES_MIN: usize = 4096;
 
-/// The type for a program's `#[global_allocator]`.
+/// The type for a program's `#[global_allocator]`. Blocks of `MAPPED_BYTES` and more have their own mapping; a smaller
+/// size saves memory, and costs system calls and page faults.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Allocator;
+pub struct Allocator<const MAPPED_BYTES: usize = HUGE_BYTES>;
 
 /// Returns freed memory to the system now; mimalloc keeps it for a second for reuse. For work that frees large blocks
 /// all the time and must stay within a bound.
@@ -28,33 +31,55 @@ pub fn give_back() {
     unsafe { libmimalloc_sys::mi_collect(true) }
 }
 
-fn is_huge(bytes: usize) -> bool {
-    bytes >= HUGE_BYTES
+impl<const MAPPED_BYTES: usize> Allocator<MAPPED_BYTES> {
+    fn is_mapped(bytes: usize, align: usize) -> bool {
+        bytes >= MAPPED_BYTES && align <= PAGE_BYTES_MIN
+    }
 }
 
-// SAFETY: every call goes to one allocator with the caller's own arguments, and a block's size determines which one.
-unsafe impl GlobalAlloc for Allocator {
+/// New pages, which are zero; null if there are none.
+fn map(bytes: usize) -> *mut u8 {
+    // SAFETY: the kernel chooses the address, so no memory is replaced.
+    let block = unsafe { mmap_anonymous(null_mut(), bytes, ProtFlags::READ | ProtFlags::WRITE, MapFlags::PRIVATE) };
+    block.unwrap_or(null_mut()).cast()
+}
+
+// SAFETY: a block's layout determines whether it is a whole mapping or mimalloc's, which gets the caller's arguments.
+unsafe impl<const MAPPED_BYTES: usize> GlobalAlloc for Allocator<MAPPED_BYTES> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if Self::is_mapped(layout.size(), layout.align()) {
+            return map(layout.size());
+        }
         // SAFETY: the caller's promises, handed on.
-        unsafe { if is_huge(layout.size()) { System.alloc(layout) } else { MiMalloc.alloc(layout) } }
+        unsafe { MiMalloc.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promises, handed on; the same size chose the allocator.
-        unsafe { if is_huge(layout.size()) { System.dealloc(block, layout) } else { MiMalloc.dealloc(block, layout) } }
+        if Self::is_mapped(layout.size(), layout.align()) {
+            // SAFETY: the block is a mapping of this size, and no longer used. After a failure it only stays mapped.
+            let _ = unsafe { munmap(block.cast(), layout.size()) };
+        } else {
+            // SAFETY: the caller's promises, handed on.
+            unsafe { MiMalloc.dealloc(block, layout) }
+        }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if Self::is_mapped(layout.size(), layout.align()) {
+            return map(layout.size());
+        }
         // SAFETY: the caller's promises, handed on.
-        unsafe { if is_huge(layout.size()) { System.alloc_zeroed(layout) } else { MiMalloc.alloc_zeroed(layout) } }
+        unsafe { MiMalloc.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
-        match (is_huge(layout.size()), is_huge(size)) {
+        match (Self::is_mapped(layout.size(), layout.align()), Self::is_mapped(size, layout.align())) {
             // SAFETY: the caller's promises, handed on.
             (false, false) => unsafe { MiMalloc.realloc(block, layout, size) },
-            // SAFETY: the caller's promises, handed on.
-            (true, true) => unsafe { System.realloc(block, layout, size) },
+            // SAFETY: the block is a mapping of this size. After a failure it is unchanged.
+            (true, true) => unsafe {
+                mremap(block.cast(), layout.size(), size, MremapFlags::MAYMOVE).unwrap_or(null_mut()).cast()
+            },
             _ => {
                 // SAFETY: the caller promises that the new size is not 0 and does not overflow with this alignment.
                 let wanted = unsafe { Layout::from_size_align_unchecked(size, layout.align()) };
@@ -98,6 +123,7 @@ mod tests {
         let mut grows = vec![7u8; HUGE_BYTES / 2];
         grows.reserve_exact(HUGE_BYTES);
         assert!(grows.capacity() >= HUGE_BYTES && grows.iter().all(|byte| *byte == 7));
+        grows.reserve_exact(3 * HUGE_BYTES);
         grows.shrink_to_fit();
         assert!(grows.capacity() < HUGE_BYTES && grows.iter().all(|byte| *byte == 7));
     }

@@ -8,6 +8,8 @@ use std::cell::Cell;
 
 use cinnabar_runtime::Allocator;
 
+const INNER: Allocator = Allocator;
+
 /// The `#[global_allocator]` of a program that calls [`peak_bytes`].
 #[derive(Debug, Clone, Copy)]
 pub struct CountingAllocator;
@@ -51,25 +53,25 @@ unsafe impl GlobalAlloc for CountingAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
         // SAFETY: the caller's promises, handed on.
-        unsafe { Allocator.alloc(layout) }
+        unsafe { INNER.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         count(-signed(layout.size()));
         // SAFETY: the caller's promises, handed on.
-        unsafe { Allocator.dealloc(block, layout) }
+        unsafe { INNER.dealloc(block, layout) }
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         count(signed(layout.size()));
         // SAFETY: the caller's promises, handed on.
-        unsafe { Allocator.alloc_zeroed(layout) }
+        unsafe { INNER.alloc_zeroed(layout) }
     }
 
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count(signed(size) - signed(layout.size()));
         // SAFETY: the caller's promises, handed on.
-        unsafe { Allocator.realloc(block, layout, size) }
+        unsafe { INNER.realloc(block, layout, size) }
     }
 }
 

@@ -37,11 +37,11 @@ pub struct CertFields {
     /// Identifies its key pair, however the public key is encoded.
     pub key_id: [u8; 32],
     /// Policy that limits which machines may request signatures.
-    pub served_by: Option<CompiledPolicy>,
+    pub served_by: Option<Box<CompiledPolicy>>,
     /// The policy key that its private key is wrapped to.
     pub policy: PolicyRef,
     /// The policy keys that it was wrapped to before.
-    pub earlier: Vec<PolicyRef>,
+    pub earlier: Box<[PolicyRef]>,
     /// SHA-256 of the leaf.
     pub leaf_sha256: [u8; 32],
     /// The issuer of the leaf, in a few printable words.
@@ -69,9 +69,9 @@ impl From<&Cert> for CertInfo {
             tls: cert.tls,
             spki_sha256: cert.spki_sha256,
             key_id,
-            served_by: cert.served_by.clone(),
+            served_by: cert.served_by.clone().map(Box::new),
             policy: cert.policy,
-            earlier: cert.earlier.clone(),
+            earlier: cert.earlier[..].into(),
             leaf_sha256: sha256(&cert.chain[0]),
             issuer,
             serial,

@@ -180,7 +180,7 @@ impl Limits {
     /// None if the record of its policy key is missing.
     fn of(record_index: &RecordIndex, info: &CertInfo) -> Option<Self> {
         let OwnPolicy { compiled, canonical, .. } = OwnPolicy::of(record_index, &info.policy)?;
-        let served_by = info.served_by.as_ref().map(CompiledPolicy::policy).transpose().ok()?;
+        let served_by = info.served_by.as_deref().map(CompiledPolicy::policy).transpose().ok()?;
         Some(Self { policy: compiled.policy().ok()?, canonical, served_by, min_tls_version: info.tls.min_tls_version })
     }
 
