@@ -138,6 +138,10 @@ class Process(bench.Process):
 
     def __init__(self, command, log, port=None, env=None, **options):
         env = {**os.environ, **{name: str(value) for name, value in (env or {}).items()}}
+        # An unpacked server has its libraries next to it.
+        if Path(command[0]).match(f"{TOOLS}/*/usr/sbin/*"):
+            libraries = [path for at in Path(command[0]).parents[1:3] for path in at.glob("lib/*-linux-*")]
+            env["LD_LIBRARY_PATH"] = os.pathsep.join(map(str, libraries))
         super().__init__(list(map(str, command)), log, env=env, start_new_session=True, **options)
         self.port = port
 
