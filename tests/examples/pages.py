@@ -18,6 +18,7 @@ ROOT = Path(__file__).resolve().parents[2]
 NOT_RUN = [
     (r"docs/disaster-recovery.md ", "tests/system/disaster_recovery.rs runs it"),
     (r"docs/edge.md \$ (.*legacy|cinnabar client )", "tests/system/edge/keyless_listener.rs runs it"),
+    (r"docs/servers.md \$ cinnabar sync ", "tests/servers/test_printed.py runs it"),
     (r"docs/sign-in.md \$ cinnabar console", "tests/system/authority/console.rs runs it"),
     (r"docs/production.md \$ .* bootstrap plan.toml", "needs a terminal; tests/system/production.rs runs it"),
     (r"docs/credentials.md \$ cinnabar rotate ca start --stolen$", "docs/rotation.md runs the same line"),
@@ -32,7 +33,7 @@ NOT_RUN = [
 if not shutil.which("redis-cli"):
     NOT_RUN.append((r"\S+ \$ redis-cli ", "redis-cli is missing: run make setup"))
 
-# A shell line is indented and has a prompt. In a block without prompts, it starts with a known program.
+# A shell line is indented and has a prompt. In a block without prompts or a language, it starts with a known program.
 PROMPTED = re.compile(r" {4,8}(\$|#(?! \S+ = )) (.*)", re.DOTALL)
 BARE = re.compile(r" {4,8}((\.|make|cargo|sudo|curl|openssl|cinnabar[a-z-]*) .*)", re.DOTALL)
 
@@ -50,7 +51,7 @@ def lines_of(name, text):
         elif match := PROMPTED.match(f"    {row}" if fence == "console" else row):
             prompted = True
             yield Line(f"{name}:{number}", match[1], match[2])
-        elif not prompted and (match := BARE.match(row)):
+        elif not prompted and not fence and (match := BARE.match(row)):
             yield Line(f"{name}:{number}", "$", match[1])
         elif row and not row.startswith(" "):
             prompted = False
