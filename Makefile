@@ -97,12 +97,13 @@ test-tools: ## lint and test the tools that `make test` does not build; the gene
 	$(CARGO) clippy $(TOOLS) --all-targets -- -D warnings
 	$(CARGO) test $(TOOLS)
 
-packages: ## Debian packages, in target/packages; BIN=FILE as for demo
-	@$(if $(BIN),,$(CARGO) build --release --locked $(SHIPPED))
+packages: nginx-module ## Debian packages, in target/packages; BIN=FILE as for demo
+	@$(if $(BIN),,$(CARGO) build --release --locked $(SHIPPED) --package cinnabar-provider)
 	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
 
-test-packages: ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
-	@$(if $(BIN),,$(BUILD))
+test-packages: nginx-module ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
+	@$(if $(BIN),,$(BUILD) --lib)
+	@scripts/setup test-packages
 	@scripts/test-packages $(or $(BIN),target/debug/cinnabar)
 
 test-docs: ## run the shell lines of the pages and the expressions of the dashboards; BIN=FILE as for demo
@@ -119,13 +120,14 @@ demo-servers: for-servers ## Debian's nginx and HAProxy serve with a key that th
 
 .PHONY: nginx-module
 nginx-module: ## the module for Debian's nginx, in target/nginx
-	@scripts/setup servers
+	@scripts/setup nginx-module
 	@scripts/nginx-module
 
+demo-servers: SETUP := demo-servers
 for-servers:
-	@scripts/setup servers
+	@scripts/setup $(or $(SETUP),servers)
+	@scripts/nginx-module
 	@$(if $(BIN),,$(CARGO) build $(PACKAGES) --bins --lib)
-	@$(MAKE) --no-print-directory nginx-module
 
 .PHONY: test-console
 test-console: ## test the web console in Chromium, against a demonstration; BIN=FILE as for demo
