@@ -12,21 +12,22 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use prost::Message;
 use rustix::buffer::spare_capacity;
 use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, RecvFlags, SendFlags, SocketAddrUnix, SocketFlags, SocketType};
 
-use crate::error::{Error, Reason, Result};
-use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, GRACE, READ_BYTES, RESPONSE_BYTES_MAX};
+use crate::error::{Error, Reason, Result, shorten};
+use crate::limits::{BACKOFF_MAX, BACKOFF_MIN, GRACE, READ_BYTES, REJECTION_BYTES_MAX, RESPONSE_BYTES_MAX};
 use crate::pool::{Link, Pool};
-use crate::protocol::{GREETING, Rejection, Request, Response, frame};
+use crate::protocol::{GREETING, OVERLOADED, Request, Response, STALE};
 
 /// A request in progress. Times are those of the monotonic clock.
 pub struct Call {
     pub link: Link,
     pool: Arc<Pool>,
     request: Request,
+    /// Of the last attempt.
+    id: u64,
     /// Set by the first step.
     deadline: Option<Duration>,
     state: State,
@@ -43,14 +44,14 @@ enum State {
 pub enum Step {
     /// The next step is due at this time, or as soon as the link's socket is readable, if there is one.
     Wait(Duration),
-    /// A response that is no rejection.
+    /// A response of the kind that the request asks for.
     Done(Response),
 }
 
 impl Call {
     pub fn new(pool: Arc<Pool>, socket: Arc<Path>, request: Request) -> Self {
         let (link, state) = (pool.take(socket), State::Unsent { not_before: Duration::ZERO });
-        Self { link, pool, request, deadline: None, state, backoff: BACKOFF_MIN, received: Vec::new() }
+        Self { link, pool, request, id: 0, deadline: None, state, backoff: BACKOFF_MIN, received: Vec::new() }
     }
 
     /// Makes all progress that is possible without waiting. It may be called too early.
@@ -75,18 +76,18 @@ impl Call {
                         let waited = format_args!("timeout_ms is {}", self.pool.timeout.as_millis());
                         return Err(self.error(Reason::Timeout, waited));
                     }
-                    Ok(Some(Response { rejection: Some(rejection), id, .. })) => {
-                        let error = self.error(Reason::Rejected, &rejection.message);
-                        // A node that has just started is stale for a moment. Without a restart, waiting is useless.
-                        let is_starting = rejection.code == Rejection::STALE && self.backoff > BACKOFF_MIN;
-                        let is_full = rejection.code == Rejection::OVERLOADED && id == 0;
-                        if !is_starting && !is_full {
+                    Ok(Some((id, Response::Rejection { code, message }))) => {
+                        let error = self.error(Reason::Rejected, shorten(&message, REJECTION_BYTES_MAX));
+                        // A node that has just started is stale for a moment. One with too many connections may
+                        // have room soon.
+                        if code != STALE && (code, id) != (OVERLOADED, 0) {
                             return Err(error);
                         }
                         (error, false)
                     }
-                    Ok(Some(response)) => return Ok(Step::Done(response)),
-                    Err(error) => (self.error(Reason::Unreachable, error), is_reused),
+                    Ok(Some((_, response))) => return Ok(Step::Done(response)),
+                    Err(error) if error.reason == Reason::Response && !is_reused => return Err(error),
+                    Err(error) => (error, is_reused),
                 },
             };
             self.link.socket = None;
@@ -102,24 +103,22 @@ impl Call {
 
     /// Ends the call. Its connection is kept if it has brought a signature: lookups happen when a server starts,
     /// before it forks.
-    pub fn finish(self, response: &Response) {
-        if response.signature.is_some() {
+    pub fn finish(self) {
+        if matches!(self.request, Request::Sign { .. }) {
             self.pool.keep(self.link);
         }
     }
 
     fn send(&mut self, now: Duration, left: Duration) -> io::Result<()> {
         // Unlike a counter, the time does not repeat in a forked process.
-        self.request.id = (now.as_nanos() as u64).max(1);
-        if let Some(sign) = &mut self.request.sign {
-            sign.budget_ms = (left.saturating_sub(GRACE).max(left / 2).as_millis() as u32).max(1);
-        }
+        self.id = (now.as_nanos() as u64).max(1);
+        let budget_ms = (left.saturating_sub(GRACE).max(left / 2).as_millis() as u64).max(1);
         let (socket, greeting) = match &self.link.socket {
             Some(socket) => (socket, &[][..]),
             None => (&*self.link.socket.insert(connect(&self.link.path)?), GREETING),
         };
         self.received.clear();
-        let bytes = frame(greeting, &self.request);
+        let bytes = [greeting, &self.request.frame(self.id, budget_ms)].concat();
         // The socket's buffer is empty, and larger than any request.
         match net::send(socket, &bytes, SendFlags::NOSIGNAL) {
             Ok(sent) if sent < bytes.len() => Err(io::ErrorKind::WriteZero.into()),
@@ -129,36 +128,42 @@ impl Call {
         }
     }
 
-    /// The response, once it is complete.
-    fn receive(&mut self) -> io::Result<Option<Response>> {
+    /// The response and its id, once it is complete.
+    fn receive(&mut self) -> Result<Option<(u64, Response)>> {
         let socket = self.link.socket.as_ref().expect("a request was sent on it");
         loop {
             self.received.reserve(READ_BYTES);
             match net::recv(socket, spare_capacity(&mut self.received), RecvFlags::empty()) {
-                Ok((0, _)) => return Err(io::Error::other("the edge node closed the connection")),
+                Ok((0, _)) => return Err(self.error(Reason::Unreachable, "the edge node closed the connection")),
                 Ok(_) => {}
                 Err(Errno::AGAIN) => return Ok(None),
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(self.error(Reason::Unreachable, error)),
             }
-            let Some((length, body)) = self.received.split_first_chunk() else { continue };
+            let Some((length, rest)) = self.received.split_first_chunk() else { continue };
             let length = u32::from_be_bytes(*length) as usize;
-            if length > RESPONSE_BYTES_MAX || body.len() > length {
-                return Err(io::Error::other("the response is not in the plain protocol: is the edge node too old?"));
+            let foreign = || self.error(Reason::Response, "not the plain protocol: is this a current edge node?");
+            if length > RESPONSE_BYTES_MAX {
+                return Err(foreign());
             }
-            if body.len() == length {
-                let response = Response::decode(body)?;
-                let is_ours = response.id == self.request.id || (response.id == 0 && response.rejection.is_some());
-                return if is_ours { Ok(Some(response)) } else { Err(io::Error::other("response to another request")) };
-            }
+            let Some(body) = rest.get(..length) else { continue };
+            let (id, response) = Response::parse(body).ok_or_else(foreign)?;
+            let is_ours = match (&self.request, &response) {
+                (_, Response::Rejection { .. }) => id == self.id || id == 0,
+                (Request::Sign { .. }, Response::Signature(_))
+                | (Request::Certificates { .. }, Response::Certificates(_)) => id == self.id && rest.len() == length,
+                _ => false,
+            };
+            let other = || self.error(Reason::Response, "it belongs to another request");
+            return is_ours.then_some(Some((id, response))).ok_or_else(other);
         }
     }
 
     fn error(&self, reason: Reason, details: impl Display) -> Error {
         let path = self.link.path.display();
-        match &self.request.sign {
-            Some(sign) => reason.because(format_args!("{details} ({}/{} at {path})", sign.zone, sign.certificate)),
-            None => reason.because(format_args!("{details} ({path})")),
-        }
+        reason.because(match &self.request {
+            Request::Sign { zone, certificate, .. } => format!("{details} ({zone}/{certificate} at {path})"),
+            Request::Certificates { hostname } => format!("{details} ({hostname} at {path})"),
+        })
     }
 }
 

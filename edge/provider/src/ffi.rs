@@ -3,9 +3,12 @@
 //! `library.rs` finds libcrypto's functions, `params.rs` reads and writes parameters, and `job.rs` pauses. `keys.rs`,
 //! `signature.rs` and `loaders.rs` are the operations.
 //!
-//! Invariant: every function that C calls runs its work in `guard`, so no panic leaves it. Each has the signature of
-//! `openssl/core_dispatch.h`. A reference or `Box` there stands for a pointer that OpenSSL got from us, or that
-//! provider-base(7) promises to be valid; `Option` marks those that may be null.
+//! Invariant: a function that C calls runs all work that could panic in `guard`. Each has the signature of
+//! `openssl/core_dispatch.h`, without unused last arguments. A reference or `Box` there stands for a pointer that
+//! OpenSSL got from us, or that provider-base(7) promises to be valid; `Option` marks those that may be null.
+
+#[cfg(not(panic = "unwind"))]
+compile_error!("a panic must not end the server: build the provider with `panic = \"unwind\"`");
 
 /// A table of functions, from their numbers in `openssl/core_dispatch.h`.
 macro_rules! dispatch {
@@ -99,8 +102,9 @@ unsafe extern "C" fn OSSL_provider_init(
     })
 }
 
-extern "C" fn teardown(pool: Option<Box<Arc<Pool>>>) {
-    library::free(pool);
+unsafe extern "C" fn teardown(pool: *mut Arc<Pool>) {
+    // SAFETY: the entry point has boxed it, and OpenSSL returns it once.
+    library::free((!pool.is_null()).then(|| unsafe { Box::from_raw(pool) }));
 }
 
 extern "C" fn describe(_: &Arc<Pool>, mut params: Params) -> c_int {

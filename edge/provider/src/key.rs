@@ -13,7 +13,7 @@ use crate::call::Call;
 use crate::error::{Reason, Result};
 use crate::limits::MESSAGE_BYTES_MAX;
 use crate::pool::Pool;
-use crate::protocol::{Certificate, Request, SignRequest};
+use crate::protocol::{Certificate, Request};
 use crate::uri::{Kind, SCHEME, Uri};
 
 // Each AlgorithmIdentifier has only one encoding.
@@ -94,15 +94,14 @@ impl Key {
         if message.len() > MESSAGE_BYTES_MAX {
             return Err(Reason::Scheme.because("the message is too long for a TLS handshake"));
         }
-        let sign = SignRequest {
+        let request = Request::Sign {
             zone: self.zone.clone(),
             certificate: self.certificate.clone(),
-            spki_sha256: self.spki_sha256.into(),
-            scheme: scheme.into(),
+            spki_sha256: self.spki_sha256,
+            scheme,
             message: message.into(),
-            budget_ms: 0,
         };
-        Ok(Call::new(self.pool.clone(), self.socket.clone(), Request { sign: Some(sign), ..Request::default() }))
+        Ok(Call::new(self.pool.clone(), self.socket.clone(), request))
     }
 }
 
@@ -162,9 +161,8 @@ impl Public {
     /// The TLS SignatureScheme. `None` if the edge node does not sign in this way.
     pub fn scheme(&self, hash: Option<Hash>, is_pss: bool) -> Option<u16> {
         match (self, hash, is_pss) {
-            // In TLS 1.2, this number names no curve.
-            (Self::P256(_) | Self::P384(_), Some(Hash::Sha256), false) => Some(0x0403),
-            (Self::P384(_), Some(Hash::Sha384), false) => Some(0x0503),
+            // In TLS 1.2, these numbers name no curve. In TLS 1.3, libssl chooses the hash of the curve.
+            (Self::P256(_) | Self::P384(_), Some(hash), false) => Some(0x0403 + 0x0100 * hash as u16),
             (Self::Rsa { .. }, Some(hash), false) => Some(0x0401 + 0x0100 * hash as u16),
             (Self::Rsa { .. }, Some(hash), true) => Some(0x0804 + hash as u16),
             (Self::Ed25519(_), None, false) => Some(0x0807),

@@ -18,6 +18,12 @@ pub const BACKOFF_MAX: Duration = Duration::from_millis(160);
 pub const IDLE_MAX: usize = 32;
 /// Longest response of the plain protocol.
 pub const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Fields in one message of a response. Honest ones have some tens.
+pub const FIELDS_MAX: usize = 1024;
+/// Longest text from the edge node in an error, in bytes.
+pub const REJECTION_BYTES_MAX: usize = 700;
+/// Longest details of an error, in bytes. OpenSSL drops all of a text that is longer.
+pub const DETAILS_BYTES_MAX: usize = 1000;
 /// Bytes that one read asks for: a response with the largest signature fits.
 pub const READ_BYTES: usize = 2048;
 /// Longest message to sign. Those of handshakes have some hundred bytes.

@@ -53,9 +53,7 @@ impl Pool {
     pub fn take(&self, path: Arc<Path>) -> Link {
         let (process, user) = (getpid(), geteuid());
         if let Ok(mut idle) = self.idle.try_lock() {
-            // A child may have closed the inherited descriptors, and reused their numbers.
-            idle.extract_if(.., |link| link.process != process).for_each(std::mem::forget);
-            idle.retain(|link| link.user == user);
+            idle.retain(|link| (link.process, link.user) == (process, user));
             if let Some(last) = idle.iter().rposition(|link| link.path == path) {
                 return idle.remove(last);
             }
@@ -69,6 +67,15 @@ impl Pool {
                 idle.remove(0);
             }
             idle.push(link);
+        }
+    }
+}
+
+impl Drop for Link {
+    fn drop(&mut self) {
+        // A child may have closed the inherited descriptors, and reused their numbers.
+        if self.process != getpid() {
+            std::mem::forget((self.socket.take(), self.timer.take()));
         }
     }
 }

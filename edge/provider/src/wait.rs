@@ -27,7 +27,7 @@ pub fn block(mut call: Call) -> Result<Response> {
                 }
             }
             Step::Done(response) => {
-                call.finish(&response);
+                call.finish();
                 return Ok(response);
             }
         }
@@ -61,7 +61,7 @@ impl Waiter {
                 Ok(None)
             }
             Step::Done(response) => {
-                call.finish(&response);
+                call.finish();
                 Ok(Some(response))
             }
         }

@@ -150,7 +150,7 @@ pub fn free<T>(object: Option<Box<T>>) {
 
 fn raise(error: Error) {
     let Some(Library { crypto, number, .. }) = LIBRARY.get() else { return };
-    let details = CString::new(error.details.replace(char::is_control, " ")).unwrap_or_default();
+    let details = CString::new(error.details).unwrap_or_default();
     // SAFETY: the format takes one string, which OpenSSL copies.
     unsafe {
         (crypto.ERR_new)();

@@ -17,7 +17,7 @@ use crate::error::Reason;
 use crate::key::Key;
 use crate::limits::STUB_BYTES_MAX;
 use crate::pool::Pool;
-use crate::protocol::{CertificatesRequest, Request};
+use crate::protocol::{Request, Response};
 use crate::uri::{Kind, Uri};
 
 /// `OSSL_OBJECT_PKEY`.
@@ -92,11 +92,10 @@ unsafe extern "C" fn open(pool: &Arc<Pool>, text: *const c_char) -> Option<Box<S
             return Err(Reason::Key.because(format!("{text}: outside a stub, write `cinnabar:HOSTNAME`")));
         }
         let socket = pool.socket(&uri);
-        let request = Request { certificates: Some(CertificatesRequest { hostname: uri.name }), ..Request::default() };
-        let response = job::complete(Call::new(pool.clone(), socket.clone(), request))?;
-        let found = response.certificates.unwrap_or_default().certificates.into_iter();
+        let call = Call::new(pool.clone(), socket.clone(), Request::Certificates { hostname: uri.name });
+        let Response::Certificates(found) = job::complete(call)? else { unreachable!("the call checks the kind") };
         // Separate lookups of key and certificate must choose the same kind.
-        let found = found.filter(|found| uri.kind.is_none_or(|kind| found.kind == kind as i32));
+        let found = found.into_iter().filter(|found| uri.kind.is_none_or(|kind| found.kind == kind as u64));
         let found = found.min_by_key(|found| found.kind).ok_or_else(|| Reason::NoCertificate.because(&text))?;
         let key = Some(Key::from_certificate(pool, socket, &found)?);
         Ok(Some(Box::new(Store { pool: pool.clone(), key, chain: found.chain.into_iter() })))

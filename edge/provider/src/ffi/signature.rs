@@ -12,9 +12,9 @@ use super::library::{self, Dispatch, guard};
 use super::params::{self, Param, Params, TEXT};
 use crate::error::{Reason, Result};
 use crate::key::{Hash, Key};
+use crate::protocol::Response;
 
-pub const FUNCTIONS: &[Dispatch] =
-    dispatch![1 => new, 8 => init, 11 => sign, 16 => free, 17 => duplicate, 20 => set, 21 => settable];
+pub const FUNCTIONS: &[Dispatch] = dispatch![1 => new, 8 => init, 9 => refuse, 10 => refuse, 11 => sign, 16 => free, 17 => duplicate, 20 => set, 21 => settable];
 
 /// Our part of an `EVP_MD_CTX`.
 #[derive(Clone, Default)]
@@ -81,6 +81,11 @@ extern "C" fn settable() -> *const Param<'static> {
     LIST.as_ptr()
 }
 
+/// For a message in parts, which libssl never has. Without this function, OpenSSL would give no reason.
+extern "C" fn refuse() -> c_int {
+    guard(0, || Err(Reason::Scheme.because("the key signs only TLS handshakes, in one call of EVP_DigestSign")))
+}
+
 /// With a null `output`, it reports only the largest length.
 unsafe extern "C" fn sign(
     signing: &Signing,
@@ -97,11 +102,16 @@ unsafe extern "C" fn sign(
             // SAFETY: a message that is not empty has this many bytes.
             let message =
                 if message_bytes == 0 { &[] } else { unsafe { slice::from_raw_parts(message, message_bytes) } };
-            let signature = job::complete(key.sign(scheme, message)?)?.signature.unwrap_or_default().signature;
-            written = signature.len();
-            if !(1..=room).contains(&written) {
-                return Err(Reason::Internal.because(format!("a signature of {written} bytes, and room for {room}")));
+            if room < written {
+                return Err(Reason::Scheme.because(format!("the signature needs {written} bytes, and has {room}")));
             }
+            let response = job::complete(key.sign(scheme, message)?)?;
+            let Response::Signature(signature) = response else { unreachable!("the call checks the kind") };
+            // Callers size their buffers by the key, whatever `room` says.
+            if !(1..=written).contains(&signature.len()) {
+                return Err(Reason::Response.because(format!("a signature of {} bytes", signature.len())));
+            }
+            written = signature.len();
             // SAFETY: `output` has `room` bytes.
             unsafe { output.copy_from(signature.as_ptr(), written) };
         }
