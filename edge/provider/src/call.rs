@@ -56,7 +56,8 @@ impl Call {
 
     /// Makes all progress that is possible without waiting. It may be called too early.
     pub fn step(&mut self, now: Duration) -> Result<Step> {
-        let deadline = *self.deadline.get_or_insert(now + self.pool.timeout);
+        let timeout = self.pool.timeout()?;
+        let deadline = *self.deadline.get_or_insert(now + timeout);
         loop {
             let (failure, is_reused) = match self.state {
                 State::Unsent { not_before } if now < not_before => return Ok(Step::Wait(not_before)),
@@ -73,7 +74,7 @@ impl Call {
                 State::Sent { is_reused } => match self.receive() {
                     Ok(None) if now < deadline => return Ok(Step::Wait(deadline)),
                     Ok(None) => {
-                        let waited = format_args!("timeout_ms is {}", self.pool.timeout.as_millis());
+                        let waited = format_args!("timeout_ms is {}", timeout.as_millis());
                         return Err(self.error(Reason::Timeout, waited));
                     }
                     Ok(Some((id, Response::Rejection { code, message }))) => {

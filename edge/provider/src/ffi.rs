@@ -27,6 +27,7 @@ mod signature;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::ptr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use self::library::{Dispatch, guard};
 use self::params::{Param, Params};
@@ -95,7 +96,7 @@ unsafe extern "C" fn OSSL_provider_init(
         }
         // SAFETY: each pointer is still null, or leads to a string of the configuration.
         let [socket, timeout_ms] = values.map(|value| unsafe { params::text(value) });
-        let pool = Arc::new(Pool::new(socket.as_deref(), timeout_ms.as_deref())?);
+        let pool = Arc::new(Pool::new(socket.as_deref(), timeout_ms.as_deref()));
         // SAFETY: both are OpenSSL's variables for our results.
         unsafe { (*functions, *context) = (PROVIDER.as_ptr(), Box::into_raw(Box::new(pool))) };
         Ok(1)
@@ -127,4 +128,12 @@ unsafe extern "C" fn operations(_: &Arc<Pool>, operation: c_int, no_cache: *mut 
         22 => STORES.as_ptr(),
         _ => ptr::null(),
     }
+}
+
+/// The monotonic clock, from libc. rustix would search for the vDSO itself, which crashes under valgrind.
+pub fn now() -> Duration {
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: `time` is writable.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &mut time) };
+    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
 }

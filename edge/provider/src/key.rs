@@ -83,6 +83,7 @@ impl Key {
     }
 
     fn new(pool: &Arc<Pool>, socket: Arc<Path>, zone: String, certificate: String, spki: &[u8]) -> Result<Self> {
+        pool.timeout()?;
         let public = Public::parse(spki).ok_or_else(|| {
             Reason::Key.because(format!("{zone}/{certificate}: the public key is not P-256, P-384, RSA or Ed25519"))
         })?;

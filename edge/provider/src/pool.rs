@@ -17,8 +17,8 @@ use crate::uri::Uri;
 /// The state of one loaded provider.
 pub struct Pool {
     socket: Arc<Path>,
-    /// Time for one call.
-    pub timeout: Duration,
+    /// `None` if the setting is invalid.
+    timeout: Option<Duration>,
     /// Nobody waits for this lock: after a fork, the thread that holds it may not exist.
     idle: Mutex<Vec<Link>>,
 }
@@ -36,12 +36,18 @@ pub struct Link {
 
 impl Pool {
     /// The arguments are the settings in the provider's section of `openssl.cnf`.
-    pub fn new(socket: Option<&str>, timeout_ms: Option<&str>) -> Result<Self> {
+    pub fn new(socket: Option<&str>, timeout_ms: Option<&str>) -> Self {
         let timeout = timeout_ms.map_or(Some(TIMEOUT_DEFAULT), |ms| ms.parse().ok().map(Duration::from_millis));
-        let timeout = timeout.filter(|timeout| !timeout.is_zero() && *timeout <= TIMEOUT_MAX).ok_or_else(|| {
+        let timeout = timeout.filter(|timeout| !timeout.is_zero() && *timeout <= TIMEOUT_MAX);
+        Self { socket: Path::new(socket.unwrap_or(SOCKET_DEFAULT)).into(), timeout, idle: Mutex::default() }
+    }
+
+    /// Time for one call. An invalid setting fails each key, because OpenSSL does not report why a provider did not
+    /// start.
+    pub fn timeout(&self) -> Result<Duration> {
+        self.timeout.ok_or_else(|| {
             Reason::Setting.because(format!("timeout_ms must be a number from 1 to {}", TIMEOUT_MAX.as_millis()))
-        })?;
-        Ok(Self { socket: Path::new(socket.unwrap_or(SOCKET_DEFAULT)).into(), timeout, idle: Mutex::default() })
+        })
     }
 
     /// The socket of the edge node that a URI means.

@@ -64,7 +64,7 @@ impl Rig {
     fn new() -> Self {
         let directory = TempDir::new().unwrap();
         let path = directory.path().join("edge.sock");
-        let pool = Arc::new(Pool::new(path.to_str(), None).unwrap());
+        let pool = Arc::new(Pool::new(path.to_str(), None));
         let key = Key::from_uri(&pool, "cinnabar:shop/1f", &spki(ED25519)).unwrap();
         let listener = UnixListener::bind(path).unwrap();
         listener.set_nonblocking(true).unwrap();
@@ -122,15 +122,15 @@ fn a_uri_has_each_parameter_once() {
 
 #[test]
 fn the_timeout_has_bounds() {
-    assert_eq!(Pool::new(None, Some("30000")).unwrap().timeout, Duration::from_secs(30));
+    assert_eq!(Pool::new(None, Some("30000")).timeout().unwrap(), Duration::from_secs(30));
     for timeout in ["0", "30001", "5s", "-1", ""] {
-        assert!(Pool::new(None, Some(timeout)).is_err_and(|error| error.details.contains("timeout_ms")));
+        assert!(Pool::new(None, Some(timeout)).timeout().is_err_and(|error| error.details.contains("timeout_ms")));
     }
 }
 
 #[test]
 fn a_broken_stub_is_an_error_and_other_input_is_left_to_other_decoders() {
-    let pool = Arc::new(Pool::new(None, None).unwrap());
+    let pool = Arc::new(Pool::new(None, None));
     let read = |der: &[u8]| Key::from_stub(&pool, der).map(|key| key.map(|key| key.public).map_err(|e| e.reason));
     let good = stub("cinnabar:shop/1f", &spki(ED25519));
     assert_eq!(read(&good), Some(Ok(Public::Ed25519(vec![7; 32]))));
@@ -268,7 +268,7 @@ fn a_wrong_response_fails_at_once() {
 
 #[test]
 fn a_certificate_without_a_usable_key_is_an_error() {
-    let pool = Arc::new(Pool::new(None, None).unwrap());
+    let pool = Arc::new(Pool::new(None, None));
     let read = |chain| -> Result<Key> {
         let certificate = Certificate { zone: "shop".into(), id: "1f".into(), kind: 3, chain };
         Key::from_certificate(&pool, Path::new("edge.sock").into(), &certificate)

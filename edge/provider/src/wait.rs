@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use rustix::event::{PollFd, PollFlags, epoll, poll};
 use rustix::io::Errno;
-use rustix::time::{self, ClockId, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
+use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec};
 
 use crate::call::{Call, Step};
 use crate::error::{Error, Reason, Result};
+use crate::ffi::now;
 use crate::pool::Link;
 use crate::protocol::Response;
 
@@ -86,10 +87,6 @@ impl Waiter {
         let mut sources = link.socket.iter().chain([timer]).map(AsFd::as_fd);
         sources.try_for_each(|fd| epoll::add(&self.epoll, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN))
     }
-}
-
-fn now() -> Duration {
-    time::clock_gettime(ClockId::Monotonic).try_into().expect("the monotonic clock is not negative")
 }
 
 fn timespec(duration: Duration) -> Timespec {
