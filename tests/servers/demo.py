@@ -25,7 +25,7 @@ def curl(server, *options):
 def signatures(system):
     """The number of signatures that each edge node has made with a key of its own."""
     places = ['where="local"', 'where="peer"']
-    return {edge.name: sum(edge.metric("cinnabar_sign_total", at, 'result="ok"') for at in places)
+    return {edge.name: sum(edge.metric("cinnabar_sign_total", at, 'result="signed"') for at in places)
             for edge in system.edges}
 
 

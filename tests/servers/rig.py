@@ -323,7 +323,7 @@ class Edge:
             self.process.child.send_signal(signal.SIGCONT)
 
     def metric(self, name, *labels):
-        """The sum of a metric's series that have these labels, such as 'result="ok"'."""
+        """The sum of a metric's series that have these labels, such as 'result="signed"'."""
         with contextlib.closing(http.client.HTTPConnection(self.admin, timeout=WAIT_MAX_S)) as connection:
             connection.request("GET", "/metrics")
             series = re.findall(rf"^{name}(\{{.*\}})? (\S+)$", connection.getresponse().read().decode(), re.MULTILINE)
@@ -374,9 +374,13 @@ class System(bench.System):
             wait_for(f"{edge.name} to sign for {site.name}", lambda: edge.signs(site))
         return site
 
-    @functools.cache
     def site(self, kind="p256"):
         """The shared site KIND.shop.example."""
+        return self._site(kind)
+
+    # A cache on `site` would take `site()` and `site("p256")` for two sites.
+    @functools.cache
+    def _site(self, kind):
         return self.upload(kind, [f"{kind}.shop.example"])
 
     def sites(self):

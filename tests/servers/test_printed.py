@@ -65,8 +65,8 @@ class Printed(rig.Case):
         for (server, *how), is_true in observed.items():
             self.assertEqual(is_true, cells(row)[type(server)].startswith("yes"), (row, server.name, *how))
 
-    def under_load(self, event, kinds=ALL):
-        servers = self.start(self.system.edges, self.system.sites(), kinds)
+    def under_load(self, event, kinds=ALL, edges=None):
+        servers = self.start(edges or self.system.edges, self.system.sites(), kinds)
         with rig.Load([server.port for server in servers], self.system.sites()) as load:
             event(servers, load)
         self.assertEqual(load.failed, [])
@@ -108,13 +108,15 @@ class Printed(rig.Case):
         self.under_load(reload, OPENSSL)
 
     def test_no_handshake_fails_during_restarts_of_the_edge_nodes(self):
-        def restart(_, load):
+        def restart(servers, load):
             for kill in (False, True):
-                for edge in self.system.edges:
-                    edge.restart(kill=kill)
-                    load.more()
+                servers[0].edge.restart(kill=kill)
+                load.more()
 
-        self.under_load(restart)
+        # While the only holder is away, nothing can sign for the other node.
+        for edge in self.system.edges:
+            self.under_load(restart, edges=[edge])
+            self.doCleanups()
 
     def test_no_handshake_fails_during_a_rotation(self):
         self.under_load(lambda *_: self.system.rotate())
