@@ -8,6 +8,7 @@ use std::mem::{MaybeUninit, transmute};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::ptr;
 use std::sync::OnceLock;
+use std::sync::atomic::{AtomicPtr, Ordering};
 
 use crate::error::{Error, REASONS, Reason, Result};
 
@@ -124,8 +125,11 @@ fn register_reasons(crypto: &Crypto) -> c_int {
     let mut texts = vec![text(0, c"remote_cinnabar")];
     texts.extend(REASONS.map(|(reason, words)| text(reason as c_ulong, words)));
     texts.push(ErrorText(0, ptr::null()));
+    // OpenSSL forgets the list at its clean-up. Without this pointer, a leak checker would report it.
+    static TEXTS: AtomicPtr<ErrorText> = AtomicPtr::new(ptr::null_mut());
+    TEXTS.store(texts.leak().as_mut_ptr(), Ordering::Relaxed);
     // SAFETY: the list has its end, and is never freed.
-    unsafe { (crypto.ERR_load_strings_const)(texts.leak().as_ptr()) };
+    unsafe { (crypto.ERR_load_strings_const)(TEXTS.load(Ordering::Relaxed)) };
     number
 }
 
