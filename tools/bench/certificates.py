@@ -180,8 +180,8 @@ class System:
         command += ["--config", self.dir / f"{name}.toml"]
         return Process(command, self.dir / f"{name}.log", self.admins.get(name), **options)
 
-    def fill(self, fixtures, certificates):
-        others = self.write("others.toml", inventory(["cdg-1", "iad-1"]))
+    def fill(self, fixtures, certificates, other_machines=("cdg-1", "iad-1")):
+        others = self.write("others.toml", inventory(other_machines))
         keys = ["--dir", self.dir / "keys/serve", *self.passphrase, "--tls", self.dir / "ca/authority"]
         sizes = ["--certificates", str(certificates), "--per-zone", str(CERTIFICATES_PER_ZONE)]
         self.run(fixtures, "bulk", *keys, "--inventory", others, "--voters", self.store, *sizes)
