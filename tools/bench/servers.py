@@ -3,8 +3,8 @@
     python3 -B tools/bench/servers.py PROGRAMS [--quick] [--only processor,waiting,names] [--out FILE]
 
 PROGRAMS is a directory with cinnabar, cinnabar-authority, cinnabar-issuer, cinnabar-fixtures and the provider. Each
-server has one worker. A visit is a full handshake, with X25519 in TLS 1.3 and P-256 in TLS 1.2, and one request that the
-server answers itself. A failed visit ends the run.
+server has one worker. A visit is a full handshake, with X25519 in TLS 1.3 and P-256 in TLS 1.2, and one request
+that the server answers itself. A failed visit ends the run.
 
 - processor: time that the kernel counts for a visit with a local key. Ours is that of the server and of the whole edge
   node, whose background work is not subtracted. The peer is a server without the provider. They take turns, and the
@@ -42,7 +42,7 @@ import certificates  # noqa: E402
 import rig  # noqa: E402
 
 Plan = collections.namedtuple("Plan", "turns visits waiting_turns waiting_s names files served uploads")
-FULL = Plan(turns=7, visits=300, waiting_turns=6, waiting_s=2, names=100_000, files=10_000, served=12_000, uploads=10)
+FULL = Plan(turns=15, visits=100, waiting_turns=5, waiting_s=2, names=100_000, files=10_000, served=12_000, uploads=10)
 QUICK = Plan(turns=1, visits=50, waiting_turns=1, waiting_s=0.5, names=1000, files=100, served=200, uploads=2)
 # The goals: three largest ratios, and a time.
 PROCESSOR_MAX, WAITING_MAX, NAMES_MAX, UPLOAD_MS_MAX = 1.25, 1.2, 0.1, 1000
