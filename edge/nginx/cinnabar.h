@@ -101,13 +101,15 @@ typedef struct {
     /* Is posted when the wait ends. */
     ngx_event_t *done;
     bool is_waiting;
-    /* NULL if nothing serves the name, or if the edge node has not answered. */
+    /* The edge node is away or silent, or has refused the lookup. */
+    bool has_failed;
+    /* NULL if nothing serves the name, or if the lookup has failed. */
     site_t *site;
 } lookup_t;
 
 node_t *node_create(ngx_pool_t *pool, ngx_str_t socket);
 bool node_has_socket(const node_t *node, ngx_str_t socket);
-/* Sets `lookup->site` from the cache, or else `lookup->is_waiting`. The name is valid and in lower case. */
+/* Answers from the cache, or else sets `lookup->is_waiting`. The name is valid and in lower case. */
 void node_lookup(node_t *node, ngx_str_t name, ngx_uint_t cache_entries, lookup_t *lookup);
 /* Ends the wait, and releases the site. */
 void lookup_end(lookup_t *lookup);

@@ -32,13 +32,15 @@ static void (*nginx_info_callback)(const SSL *, int, int);
 
 /* === OpenSSL's callbacks === */
 
-/* The host name of the ClientHello (RFC 6066 section 3), in lower case. OpenSSL checks the extension later. */
+/* The host name of the ClientHello (RFC 6066 section 3), in lower case and, like nginx's, without a final dot.
+ * OpenSSL checks the extension later. */
 static ngx_str_t read_name(SSL *ssl, u_char name[NAME_BYTES_MAX]) {
     enum { HEADER_BYTES = 5 };
     const ngx_str_t none = {0, name};
     const u_char *extension;
     size_t length;
     if (!SSL_client_hello_get0_ext(ssl, TLSEXT_TYPE_server_name, &extension, &length)) return none;
+    if (length > 0 && extension[length - 1] == '.') length--;
     if (length <= HEADER_BYTES || length - HEADER_BYTES > NAME_BYTES_MAX) return none;
     length -= HEADER_BYTES;
     u_char previous = '.';
@@ -125,7 +127,11 @@ static int on_certificate(SSL *ssl, void *data) {
     handshake_t *handshake = SSL_get_ex_data(ssl, handshake_index);
     if (ASYNC_get_current_job()) return 1;
     if (handshake && handshake->lookup.site) {
-        if (!use_site(handshake, ssl)) return 0;
+        if (!use_site(handshake, ssl)) {
+            ngx_ssl_error(NGX_LOG_ERR, handshake->visitor->log, 0, "cinnabar: cannot use the certificate of \"%V\"",
+                          &handshake->name);
+            return 0;
+        }
     } else if (tls->certificate_values && !ngx_http_ssl_certificate(ssl, tls)) {
         return 0;
     }
@@ -134,16 +140,16 @@ static int on_certificate(SSL *ssl, void *data) {
     return -1;
 }
 
-/* Gives a name without any certificate the alert that says so. */
+/* Without any certificate, the alert says whether the name is unknown or the lookup has failed. */
 static int on_server_name(SSL *ssl, int *alert, void *unused) {
     int result = ngx_http_ssl_servername(ssl, alert, NULL);
     handshake_t *handshake = SSL_get_ex_data(ssl, handshake_index);
     if (result != SSL_TLSEXT_ERR_OK || !handshake || handshake->lookup.site) return result;
-    ngx_http_connection_t *http = handshake->visitor->data;
-    ngx_http_ssl_srv_conf_t *tls = ngx_http_get_module_srv_conf(http->conf_ctx, ngx_http_ssl_module);
+    /* A server without SSL settings uses those of the default server. */
+    ngx_http_ssl_srv_conf_t *tls = ngx_ssl_get_server_conf(SSL_get_SSL_CTX(ssl));
     if (!tls->certificates || tls->certificates->nelts > 0) return result;
     handshake->visitor->ssl->handshake_rejected = 1;
-    *alert = SSL_AD_UNRECOGNIZED_NAME;
+    *alert = handshake->lookup.has_failed ? SSL_AD_INTERNAL_ERROR : SSL_AD_UNRECOGNIZED_NAME;
     return SSL_TLSEXT_ERR_ALERT_FATAL;
 }
 
@@ -177,7 +183,9 @@ static void wait_for_job(handshake_t *handshake, SSL *ssl) {
     OSSL_ASYNC_FD fd;
     size_t count;
     ngx_log_t *log = handshake->visitor->log;
-    if (!handshake->signer && SSL_get_all_async_fds(ssl, NULL, &count) && count == 1 &&
+    /* Without a free connection, nginx would log an alert at each attempt. */
+    bool may_watch = !handshake->signer && ngx_cycle->free_connection_n > 0;
+    if (may_watch && SSL_get_all_async_fds(ssl, NULL, &count) && count == 1 &&
         SSL_get_all_async_fds(ssl, &fd, &count) && (handshake->signer = ngx_get_connection(fd, log))) {
         ngx_connection_t *signer = handshake->signer;
         signer->data = handshake;
@@ -233,6 +241,8 @@ static void step(handshake_t *handshake) {
         ERR_clear_error();
         int error = SSL_get_error(ssl, SSL_do_handshake(ssl));
         if (SSL_waiting_for_async(ssl)) {
+            /* Other connections share the error stack. */
+            ERR_clear_error();
             wait_for_job(handshake, ssl);
             return;
         }

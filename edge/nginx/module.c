@@ -76,9 +76,9 @@ static char *set_socket(ngx_conf_t *cf, ngx_command_t *command, void *data) {
 
 /* Our session id context replaces nginx's, which keeps a session from a server that trusts other clients. */
 static bool digest_client_rules(server_conf_t *conf, ngx_http_ssl_srv_conf_t *tls) {
-    u_char mode = tls->verify, *digest = conf->client_rules;
-    ngx_str_t files[] = {{1, &mode}, tls->client_certificate, tls->trusted_certificate, tls->crl};
-    bool ok = digest_parts(files, 4, digest);
+    u_char mode[] = {tls->verify, ngx_min(tls->verify_depth, 255)}, *digest = conf->client_rules;
+    ngx_str_t rules[] = {{sizeof mode, mode}, tls->client_certificate, tls->trusted_certificate, tls->crl};
+    bool ok = digest_parts(rules, 4, digest);
     STACK_OF(X509_NAME) *issuers = SSL_CTX_get_client_CA_list(tls->ssl.ctx);
     for (int i = 0; ok && i < sk_X509_NAME_num(issuers); i++) {
         ngx_str_t parts[2] = {{DIGEST_BYTES, digest}};

@@ -43,7 +43,7 @@ struct node_s {
     /* Nothing is sent until the timer expires. */
     bool is_paused;
     /* `lost_at` is the first use, or the end of the last connection that worked. */
-    ngx_msec_t lost_at, logged_at;
+    ngx_msec_t lost_at, tried_at, logged_at;
     uint64_t last_id;
     /* Has space for the largest frame. NULL before the first use. */
     u_char *input;
@@ -97,19 +97,20 @@ static void enqueue(node_t *node, entry_t *entry) {
     move(node, entry, entry->site ? QUEUED_AGAIN : QUEUED_NEW);
 }
 
-static void wake_visitors(entry_t *entry, site_t *site) {
+static void wake_visitors(entry_t *entry, bool has_failed) {
     while (!ngx_queue_empty(&entry->visitors)) {
         lookup_t *lookup = ngx_queue_data(ngx_queue_head(&entry->visitors), lookup_t, link);
         ngx_queue_remove(&lookup->link);
         lookup->is_waiting = false;
-        lookup->site = site_share(site);
+        lookup->has_failed = has_failed;
+        lookup->site = has_failed ? NULL : site_share(entry->site);
         ngx_post_event(lookup->done, &ngx_posted_events);
     }
 }
 
-/* Its visitors continue without a site. */
+/* The lookup fails for its visitors. A failure is not cached: the next visitor asks again. */
 static void drop(node_t *node, entry_t *entry) {
-    wake_visitors(entry, NULL);
+    wake_visitors(entry, true);
     ngx_queue_remove(&entry->link);
     node->lengths[entry->list]--;
     ngx_rbtree_delete(&node->names, &entry->index.node);
@@ -121,7 +122,7 @@ static void store(node_t *node, entry_t *entry, site_t *site, bool is_wildcard) 
     list_t list = !site ? UNKNOWN : is_wildcard ? WILDCARD : EXACT;
     site_release(entry->site);
     entry->site = site;
-    wake_visitors(entry, site);
+    wake_visitors(entry, false);
     move(node, entry, list);
     if (node->lengths[list] > node->cache_entries) drop(node, first(node, list));
 }
@@ -202,10 +203,12 @@ static void on_rejection(node_t *node, entry_t *entry, ngx_str_t message) {
         /* A node that has just started is stale for a moment. */
         enqueue(node, entry);
         node->is_paused = true;
-    } else {
+    } else if (code == MALFORMED) {
         /* A malformed name is the visitor's fault. */
-        if (code != MALFORMED) report(node, "lookup refused", reason);
         store(node, entry, NULL, false);
+    } else {
+        report(node, "lookup refused", reason);
+        drop(node, entry);
     }
 }
 
@@ -240,8 +243,12 @@ static bool on_response(node_t *node, ngx_str_t message) {
     site_t *site;
     bool is_wildcard;
     const char *problem = site_read(&node->sites, node->socket, outcome.bytes, &site, &is_wildcard);
-    if (problem) report(node, problem, entry->index.str);
-    store(node, entry, site, is_wildcard);
+    if (problem) {
+        report(node, problem, entry->index.str);
+        drop(node, entry);
+    } else {
+        store(node, entry, site, is_wildcard);
+    }
     return true;
 }
 
@@ -271,7 +278,7 @@ static void on_readable(ngx_event_t *event) {
     ssize_t count = recv(connection->fd, node->input + node->input_length, space, 0);
     if (count < 0 && (ngx_socket_errno == NGX_EAGAIN || ngx_socket_errno == NGX_EINTR)) return;
     if (count <= 0) {
-        if (!node->is_watching) report(node, "connection closed", text("is this user in local.allow_uids?"));
+        if (!node->is_watching) report(node, "connection closed before the first response", text(""));
         disconnect(node);
     } else {
         node->input_length += count;
@@ -288,6 +295,7 @@ static void try_connect(node_t *node) {
     static const u_char opening[] = {
         'C', 'N', 'B', 1, 0, 0, 0, 4, VARINT_TAG(REQUEST_ID), WATCH_ID, BYTES_TAG(REQUEST_WATCH), 0,
     };
+    node->tried_at = ngx_current_msec;
     struct sockaddr_un address = {.sun_family = AF_UNIX};
     ngx_memcpy(address.sun_path, node->socket.data, node->socket.len);
     int fd = socket(AF_UNIX, SOCK_STREAM | SOCK_NONBLOCK | SOCK_CLOEXEC, 0);
@@ -386,11 +394,13 @@ static bool start(node_t *node, ngx_uint_t cache_entries) {
 }
 
 void node_lookup(node_t *node, ngx_str_t name, ngx_uint_t cache_entries, lookup_t *lookup) {
+    lookup->has_failed = true;
     if (!node->input && !start(node, cache_entries)) return;
     uint32_t hash = ngx_crc32_long(name.data, name.len);
     entry_t *entry = (entry_t *)ngx_str_rbtree_lookup(&node->names, &name, hash);
     if (entry && entry->list < QUEUED_AGAIN && is_valid(node, entry)) {
         move(node, entry, entry->list);
+        lookup->has_failed = false;
         lookup->site = site_share(entry->site);
         return;
     }
@@ -409,6 +419,8 @@ void node_lookup(node_t *node, ngx_str_t name, ngx_uint_t cache_entries, lookup_
     }
     ngx_queue_insert_tail(&entry->visitors, &lookup->link);
     lookup->is_waiting = true;
+    /* A node that was away may have returned during the long pause. */
+    if (!node->connection && has_passed(node->tried_at, RETRY_BUSY_MS)) node->is_paused = false;
     advance(node);
 }
 
