@@ -48,6 +48,7 @@ bench.WAIT_MAX_S = WAIT_MAX_S = 60
 wait_for = bench.wait_for
 TOOLS = ROOT / "var/tools"
 ZONE = "shop"
+CHUNK_BYTES = 16384
 VERSIONS = {"1.3": ssl.TLSVersion.TLSv1_3, "1.2": ssl.TLSVersion.TLSv1_2}
 # The kinds of key, as `openssl req -newkey` names them.
 KINDS = {
@@ -206,7 +207,11 @@ def _writable_memory(pid):
             start, end = (int(address, 16) for address in span.split("-"))
             # A mapping that was never touched, such as a reserved arena, has only zeros.
             if "w" in rights and re.search(r"^(Rss|Swap): +[1-9]", mapping, re.MULTILINE):
-                yield os.pread(memory.fileno(), end - start, start)
+                # Most of a thread's stack is zeros, too. A piece of a key may start with some.
+                region, zeros = os.pread(memory.fileno(), end - start, start), bytes(CHUNK_BYTES)
+                used = next((at for at in range(0, len(region), CHUNK_BYTES) if not region.startswith(zeros, at)), None)
+                if used is not None:
+                    yield region[max(used - CHUNK_BYTES, 0):]
 
 
 # === certificates ===

@@ -82,13 +82,10 @@ class Printed(rig.Case):
             self.assertEqual(server.process.keys_in_memory(sites), [], server.name)
 
     def test_the_search_of_memory_finds_a_key_from_a_file(self):
-        sites = self.system.sites()
-        for kind in rig.KINDS:
-            own = rig.Site(kind)
-            for server in self.start([self.system.holder], sites, OPENSSL, [own]):
-                self.wait_until_served(server, own)
-                self.assertEqual(server.process.keys_in_memory([*sites, own]), [own.name], (server.name, kind))
-            self.doCleanups()
+        # nginx keeps one key of each algorithm.
+        site, own = self.system.site(), [rig.Site(kind) for kind in ("p256", "rsa", "ed25519")]
+        for server in self.start([self.system.holder], [site], OPENSSL, own):
+            self.assertEqual(server.process.keys_in_memory([site, *own]), sorted(key.name for key in own), server.name)
 
     def test_tls_1_2_prefers_p256_whatever_the_client_prefers(self):
         site = self.system.site("rsa")
