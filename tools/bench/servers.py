@@ -226,7 +226,7 @@ class Report:
         met = goal and (ratio or ours) <= goal
         self.json["rows"].append({"table": self.title, "figure": figure, "ours": ours, "peer": peer, "ratio": ratio,
                                   "goal": goal, "met": met, "note": note})
-        compared = f"{peer:11,.1f}{ratio:8.3f}" if peer else ""
+        compared = f"{peer:11,.1f}{ratio:8.{3 if ratio >= 0.01 else 4}f}" if peer else ""
         verdict = f"{goal}: {'met' if met else 'MISSED'}" if goal else ""
         print(f"{figure:44}{ours:10,.1f}{compared:19}  {verdict:14}{note}".rstrip(), flush=True)
 
