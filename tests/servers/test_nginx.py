@@ -461,7 +461,10 @@ class Nginx(rig.Case):
         self.start(self.system.remote.socket)
         self.expected_errors = ["cinnabar: edge node at"]
         with rig.Load([self.port] * 3, self.system.sites()) as load:
-            self.system.remote.restart(kill=True)
+            # The clean stop comes first: a killed node may start without the newest uploads.
+            for kill in (False, True):
+                self.system.remote.restart(kill=kill)
+                load.more()
         self.assertEqual(load.failed, [])
 
     # === the cache, and the edge node's bytes ===
