@@ -14,7 +14,9 @@ use crate::error::{Reason, Result};
 use crate::key::{Hash, Key};
 use crate::protocol::Response;
 
-pub const FUNCTIONS: &[Dispatch] = dispatch![1 => new, 8 => init, 9 => refuse, 10 => refuse, 11 => sign, 16 => free, 17 => duplicate, 20 => set, 21 => settable];
+pub const FUNCTIONS: &[Dispatch] = dispatch![
+    1 => new, 8 => init, 9 => refuse, 10 => refuse, 11 => sign, 16 => free, 17 => duplicate, 20 => set, 21 => settable,
+];
 
 /// Our part of an `EVP_MD_CTX`.
 #[derive(Clone, Default)]
