@@ -1,8 +1,8 @@
 //! `cinnabar sync`: keeps a file for each certificate that the edge node serves, and HAProxy's crt-list.
 //!
-//! Flow of a pass: [`source`] fetches what has changed and writes the files, [`catalog`] derives the lines,
-//! [`directory`] publishes them, [`haproxy`] applies them to the running server, and [`hook`] runs the operator's
-//! command. Invariant: a step that fails is repeated in the next pass, and only a complete catalog is published.
+//! Flow of a pass: [`source`] fetches what has changed, [`catalog`] derives the lines, [`haproxy`] applies them to the
+//! running server, [`directory`] publishes them, and [`hook`] runs the operator's command. Invariant: a step that fails
+//! is repeated in the next pass, and only a complete catalog is published.
 
 mod catalog;
 mod directory;
@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::catalog::Entries;
-use self::directory::{Directory, LIST, Refused};
+use self::directory::{Directory, LIST};
 use self::haproxy::{Haproxy, Process};
 use self::hook::Hook;
 use self::source::Source;
@@ -62,12 +62,10 @@ pub struct Options {
     /// Directory for the files `ZONE.ID.pem` and `crt-list`.
     #[arg(long, value_name = "DIR")]
     directory: PathBuf,
-    /// HAProxy's `stats socket` with `level admin`. Changes then take effect without a reload.
+    /// HAProxy's `stats socket` with `level admin`. Changes then take effect without a reload, and a file is written
+    /// only after HAProxy has accepted it.
     #[arg(long, value_name = "SOCKET")]
     haproxy: Option<PathBuf>,
-    /// HAProxy's `tune.bufsize`, and never more. A larger certificate takes effect only at a reload.
-    #[arg(long, value_name = "BYTES", default_value_t = 16384)]
-    haproxy_bufsize: usize,
     /// Shell command that reloads a server. It runs at the start and after changes, at most every 5 s.
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
@@ -89,9 +87,8 @@ struct Syncer {
     /// The lines of the last complete catalog, and its problems; none before the first.
     wanted: Option<(Entries, Vec<String>)>,
     is_published: bool,
-    refused: Refused,
-    /// HAProxy's socket and the size of its buffer.
-    haproxy: Option<(PathBuf, usize)>,
+    /// HAProxy's socket.
+    haproxy: Option<PathBuf>,
     /// The process that has all of `wanted`, except for these problems.
     applied: Option<(Process, Vec<String>)>,
 }
@@ -99,12 +96,11 @@ struct Syncer {
 /// Runs `sync`.
 pub fn run(options: Options, format: Format) -> Result<(), CliError> {
     let socket = std::path::absolute(&options.socket).map_err(|error| CliError::file(&options.socket, error))?;
-    let directory = Directory::open(&options.directory)?;
-    let haproxy = options.haproxy.clone().map(|socket| (socket, options.haproxy_bufsize));
-    let refused = if haproxy.is_some() { directory.refused()? } else { Refused::new() };
+    let haproxy = options.haproxy.clone();
+    let directory = Directory::open(&options.directory, haproxy.is_some())?;
     block_on(async {
         let source = Source::new(socket);
-        let syncer = Syncer { source, directory, wanted: None, is_published: false, refused, haproxy, applied: None };
+        let syncer = Syncer { source, directory, wanted: None, is_published: false, haproxy, applied: None };
         let hook = options.exec.clone().map(Hook::new);
         if options.once { syncer.once(hook, format).await } else { serve(syncer, hook, &options, format).await }
     })
@@ -132,15 +128,12 @@ async fn serve(syncer: Syncer, hook: Option<Hook>, options: &Options, format: Fo
 impl Syncer {
     async fn once(mut self, hook: Option<Hook>, format: Format) -> Result<(), CliError> {
         self.fetch().await?;
-        self.publish(Duration::ZERO)?;
         // The second time finds a reload that has read the files before they were written.
-        let applied = async {
-            self.apply().await?;
-            self.apply().await
-        };
-        let applied = applied.await;
-        self.publish(Duration::ZERO)?;
-        applied?;
+        for _ in 0..2 {
+            let applied = self.apply().await;
+            self.publish(Duration::ZERO)?;
+            applied?;
+        }
         if let Some(mut hook) = hook {
             loop {
                 match hook.poll(self.directory.changes) {
@@ -166,10 +159,10 @@ impl Syncer {
                 self.source.expire();
                 listed = Instant::now();
             }
+            let changes = self.directory.changes;
             failures.note("fetch", self.fetch().await);
-            let published = self.publish(delay);
             failures.note("haproxy", self.apply().await);
-            failures.note("publish", published.and_then(|()| self.publish(delay)));
+            failures.note("publish", self.publish(delay));
             if let Some(hook) = hook.as_mut().filter(|_| self.is_published)
                 && let Some(ended) = hook.poll(self.directory.changes)
             {
@@ -178,6 +171,9 @@ impl Syncer {
             // One customer's certificate does not make the machine unready.
             let _ = ready.send(failures.steps.values().next().cloned().map_or(Ok(String::new()), Err));
             failures.note_problems(self.problems());
+            if self.directory.changes > changes {
+                tracing::info!(files = self.directory.changes - changes, "files changed");
+            }
             counter!(CHANGES).absolute(self.directory.changes);
             self.source.wait(Instant::now() + TICK).await;
         }
@@ -189,9 +185,6 @@ impl Syncer {
             let (entries, mut problems) = self.source.catalog.entries();
             problems.extend(self.source.unusable.values().cloned());
             gauge!(CERTIFICATES).set(entries.len() as f64);
-            if self.wanted.as_ref().is_none_or(|(before, _)| *before != entries) {
-                tracing::info!(certificates = entries.len(), "certificates changed");
-            }
             (self.wanted, self.is_published, self.applied) = (Some((entries, problems)), false, None);
         }
         Ok(())
@@ -201,7 +194,7 @@ impl Syncer {
     fn publish(&mut self, delay: Duration) -> Result<(), CliError> {
         let Some((entries, _)) = &self.wanted else { return Ok(()) };
         if !self.is_published {
-            self.directory.publish(entries, &self.refused)?;
+            self.directory.publish(entries)?;
             self.is_published = true;
         }
         self.directory.sweep(delay)
@@ -209,16 +202,14 @@ impl Syncer {
 
     /// Updates HAProxy after a change, and after its reload or restart.
     async fn apply(&mut self) -> Result<(), CliError> {
-        let (Some((socket, buffer_bytes)), Some((entries, _))) = (&self.haproxy, &self.wanted) else { return Ok(()) };
+        let (Some(socket), Some((entries, _))) = (&self.haproxy, &self.wanted) else { return Ok(()) };
         let applied = self.applied.take();
-        let mut haproxy = Haproxy::connect(socket, *buffer_bytes).await?;
+        let mut haproxy = Haproxy::connect(socket).await?;
         let problems = match applied {
             Some((process, problems)) if haproxy.process.continues(process) => problems,
             _ => {
-                let before = self.refused.clone();
-                let problems = haproxy.apply(&self.directory, entries, &mut self.refused).await;
-                self.is_published &= before == self.refused;
-                problems?
+                self.is_published = false;
+                haproxy.apply(&mut self.directory, entries).await?
             }
         };
         self.applied = Some((haproxy.process, problems));

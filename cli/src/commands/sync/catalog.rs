@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use cinnabar_authority_api::Hostname;
+use cinnabar_authority_api::{CertId, Hostname};
 
 /// Names in one line. The longest ones still fit into [`FILTERS_BYTES_MAX`].
 const LINE_NAMES_MAX: usize = 50;
@@ -16,35 +16,26 @@ const FILTERS_BYTES_MAX: usize = 14_000;
 /// The properties of a certificate that its lines depend on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Certificate {
-    /// A hash of its file.
-    pub digest: String,
+    /// Its id, as in notices.
+    pub id: String,
+    /// All its names, also those that it does not serve now.
+    pub hostnames: Vec<Hostname>,
     /// The kind of its key.
     pub kind: i32,
     /// Does the site refuse TLS 1.2?
     pub needs_tls13: bool,
 }
 
-/// The lines of one file.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Entry {
-    /// A hash of the file.
-    pub digest: String,
-    /// Options and filters of each line.
-    pub filters: Vec<String>,
+/// Options and filters of each line, by the name of the file.
+pub type Entries = BTreeMap<String, Vec<String>>;
+
+/// A line, without the path at its start. The last filter carries the hash of the file, so that HAProxy's own list
+/// shows which content it has loaded. It is a wildcard without a dot, which matches no name.
+pub fn line(filters: &str, digest: &str) -> String {
+    format!("{filters} *{digest}")
 }
 
-/// Entries by the names of their files.
-pub type Entries = BTreeMap<String, Entry>;
-
-impl Entry {
-    /// The lines, without the path at their start. The last filter carries the hash of the file, so that HAProxy's own
-    /// list shows which content it has loaded. It is a wildcard without a dot, which matches no name.
-    pub fn lines(&self, digest: &str) -> Vec<String> {
-        self.filters.iter().map(|filters| format!("{filters} *{digest}")).collect()
-    }
-}
-
-/// The hash that [`Entry::lines`] put into a line.
+/// The hash that [`line()`] put into a line.
 pub fn digest_in(line: &str) -> Option<&str> {
     Some(line.rsplit_once(" *")?.1)
 }
@@ -100,18 +91,22 @@ impl Catalog {
             filters.extend(plain.chunks(LINE_NAMES_MAX).map(|names| names.join(" ")));
             // TLS 1.2 is not written: it would lower a stricter setting of the `bind` line.
             let options = if certificate.needs_tls13 { "[ssl-min-ver TLSv1.3] " } else { "" };
-            let filters = filters.iter().map(|filters| format!("{options}{filters}")).collect();
-            entries.insert(file.clone(), Entry { digest: certificate.digest.clone(), filters });
+            entries.insert(file.clone(), filters.iter().map(|filters| format!("{options}{filters}")).collect());
         }
         (entries, problems)
     }
 
     /// The names whose answers these notices concern: host names, and the names of certificates with these ids.
     pub fn concerned(&self, notices: &BTreeSet<String>) -> BTreeSet<Hostname> {
-        // The name of a file is `ZONE.ID.pem`.
-        let is_named = |file: &String| file.rsplit('.').nth(1).is_some_and(|id| notices.contains(id));
-        let of_ids = self.names.iter().filter(|(_, files)| files.iter().any(is_named)).map(|(name, _)| name.clone());
+        let noticed = self.certificates.values().filter(|certificate| notices.contains(&certificate.id));
+        let of_ids = noticed.flat_map(|certificate| certificate.hostnames.iter().cloned());
         of_ids.chain(notices.iter().filter_map(|notice| notice.parse().ok())).collect()
+    }
+
+    /// Are the names of all certificates in these notices known? One that served no name may serve some now.
+    pub fn knows(&self, notices: &BTreeSet<String>) -> bool {
+        let known: BTreeSet<&String> = self.certificates.values().map(|certificate| &certificate.id).collect();
+        notices.iter().all(|notice| notice.parse::<CertId>().is_err() || known.contains(notice))
     }
 
     fn has_kind(&self, name: &Hostname, kind: i32) -> bool {
@@ -125,7 +120,8 @@ mod tests {
 
     fn serve(catalog: &mut Catalog, name: &str, file: &str, kind: i32) {
         catalog.names.entry(name.parse().unwrap()).or_default().push(file.to_owned());
-        catalog.certificates.insert(file.to_owned(), Certificate { digest: "d".to_owned(), kind, needs_tls13: false });
+        let certificate = Certificate { id: String::new(), hostnames: Vec::new(), kind, needs_tls13: false };
+        catalog.certificates.insert(file.to_owned(), certificate);
     }
 
     #[test]
@@ -140,9 +136,21 @@ mod tests {
         ] {
             serve(&mut catalog, name, file, kind);
         }
-        let lines = catalog.entries().0["wild"].lines("d");
-        assert_eq!(lines, ["*.w.example !other.w.example *d", "w.example *d"]);
-        assert_eq!(digest_in(&lines[0]), Some("d"));
+        assert_eq!(catalog.entries().0["wild"], ["*.w.example !other.w.example", "w.example"]);
+        assert_eq!(digest_in(&line("*.w.example", "d")), Some("d"));
+    }
+
+    #[test]
+    fn a_notice_of_a_certificate_concerns_also_the_names_that_it_did_not_serve() {
+        let (mut catalog, id) = (Catalog::default(), "a".repeat(32));
+        let notices = BTreeSet::from([id.clone(), "new.example".to_owned()]);
+        assert!(!catalog.knows(&notices));
+        serve(&mut catalog, "served.example", "file", 1);
+        let hostnames = vec!["served.example".parse().unwrap(), "under-a.wildcard.example".parse().unwrap()];
+        catalog.certificates.insert("file".to_owned(), Certificate { id, hostnames, kind: 1, needs_tls13: false });
+        assert!(catalog.knows(&notices));
+        let concerned = Vec::from_iter(catalog.concerned(&notices).iter().map(Hostname::to_string));
+        assert_eq!(concerned, ["new.example", "served.example", "under-a.wildcard.example"]);
     }
 
     #[test]
@@ -153,7 +161,7 @@ mod tests {
             serve(&mut catalog, &format!("n{n}.w.example"), "rsa", 2);
         }
         let (entries, problems) = catalog.entries();
-        assert!(entries.values().flat_map(|entry| &entry.filters).all(|line| line.len() <= FILTERS_BYTES_MAX));
+        assert!(entries.values().flatten().all(|line| line.len() <= FILTERS_BYTES_MAX));
         assert_eq!(problems.len(), 1);
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! Invariant: one process at a time has the directory. A file is replaced in one step, is complete before the crt-list
 //! names it, and is removed only after the crt-list has stopped naming it. Only files that have our kind of name and
-//! begin with [`HEADER`] are removed.
+//! begin with [`HEADER`] are removed. With HAProxy, a content is written only after the running process has accepted
+//! it: HAProxy does not start if it refuses one file, so one customer's chain could otherwise stop all sites.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
@@ -12,30 +13,39 @@ use std::time::Duration;
 
 use cinnabar_authority_api::{CertId, ZoneId};
 use cinnabar_runtime::file::{self, PASSABLE, PUBLIC};
+use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use super::catalog::Entries;
+use super::catalog::{Entries, line};
 use crate::commands::error::CliError;
 
 /// First line of every file.
 const HEADER: &str = "# Written by cinnabar sync. Do not edit.\n";
 /// Name of the crt-list.
 pub const LIST: &str = "crt-list";
-/// Start of a line of the crt-list for a certificate that HAProxy has refused: it would not start with it.
-const REFUSED: &str = "# refused: ";
-
-/// The hash of the content that HAProxy has refused, by the name of the file.
-pub type Refused = BTreeMap<String, String>;
 
 /// The locked directory.
 pub struct Directory {
     /// Absolute, and safe in a crt-list and in a command.
     path: PathBuf,
     _lock: File,
-    /// Our files of certificates, with the time since which the crt-list has not named them.
-    files: BTreeMap<String, Option<Instant>>,
+    /// Our files of certificates.
+    files: BTreeMap<String, Written>,
+    /// Contents that wait for [`Directory::accept`].
+    offered: BTreeMap<String, String>,
+    /// Does HAProxy check each content first?
+    is_checked: bool,
     /// Files written or removed so far.
     pub changes: u64,
+}
+
+/// A certificate's file.
+#[derive(Default)]
+struct Written {
+    /// A hash of its content; empty until its certificate is offered.
+    digest: String,
+    /// Since when the crt-list has not named it.
+    unlisted: Option<Instant>,
 }
 
 /// The name of a certificate's file.
@@ -51,7 +61,7 @@ pub fn is_file_name(name: &str) -> bool {
 
 impl Directory {
     /// Creates and locks the directory. A missing crt-list is created empty, so that HAProxy can start.
-    pub fn open(path: &Path) -> Result<Self, CliError> {
+    pub fn open(path: &Path, is_checked: bool) -> Result<Self, CliError> {
         let path: PathBuf = std::path::absolute(path).map_err(|error| CliError::file(path, error))?.iter().collect();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+@".contains(c);
         if !path.to_string_lossy().chars().all(is_plain) {
@@ -70,11 +80,11 @@ impl Directory {
                 path.display()
             )),
         })?;
-        let files = own_files(&path).map_err(failed)?.into_iter().map(|name| (name, None)).collect();
-        let mut directory = Self { path, _lock: lock, files, changes: 0 };
+        let files = own_files(&path).map_err(failed)?.into_iter().map(|name| (name, Written::default())).collect();
+        let mut directory = Self { path, _lock: lock, files, offered: BTreeMap::new(), is_checked, changes: 0 };
         let list = directory.path(LIST);
         if fs::metadata(&list).map_or(0, |found| found.len()) == 0 {
-            directory.write(LIST, "")?;
+            directory.write(LIST, HEADER)?;
         } else if !has_header(&list).map_err(|error| CliError::file(&list, error))? {
             let problem = "`cinnabar sync` did not write this file; move it, or choose another --directory";
             return Err(CliError::file(&list, problem));
@@ -92,63 +102,98 @@ impl Directory {
         self.files.is_empty()
     }
 
-    /// The content of a file.
-    pub fn read(&self, name: &str) -> Result<String, CliError> {
-        let path = self.path(name);
-        fs::read_to_string(&path).map_err(|error| CliError::file(&path, error))
+    /// The content that was last offered for a file.
+    pub fn content(&self, name: &str) -> Result<String, CliError> {
+        let read = || fs::read_to_string(self.path(name)).map_err(|error| CliError::file(&self.path(name), error));
+        self.offered.get(name).cloned().map_or_else(read, Ok)
     }
 
-    /// Writes a file, unless it has this content already.
-    pub fn write(&mut self, name: &str, content: &str) -> Result<(), CliError> {
-        let (path, text) = (self.path(name), format!("{HEADER}{content}"));
-        if !fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
-            file::write_synced(&path, text.as_bytes(), PUBLIC, true).map_err(|error| CliError::file(&path, error))?;
-            self.changes += 1;
+    /// The hash of that content.
+    pub fn digest(&self, name: &str) -> String {
+        let written = || self.files.get(name).map(|file| file.digest.clone());
+        self.offered.get(name).map(|text| digest(text)).or_else(written).unwrap_or_default()
+    }
+
+    /// Sets the wanted content of a certificate's file. Without HAProxy, it is written at once.
+    pub fn offer(&mut self, name: &str, pem: &str) -> Result<(), CliError> {
+        let text = format!("{HEADER}{pem}");
+        let found = fs::read_to_string(self.path(name)).ok().filter(|found| found.starts_with(HEADER));
+        match &found {
+            Some(found) => self.files.insert(name.to_owned(), Written { digest: digest(found), unlisted: None }),
+            None => self.files.remove(name),
+        };
+        if found.as_ref() == Some(&text) {
+            self.offered.remove(name);
+        } else {
+            self.offered.insert(name.to_owned(), text);
         }
-        if name != LIST {
-            self.files.insert(name.to_owned(), None);
+        if self.is_checked { Ok(()) } else { self.accept(name) }
+    }
+
+    /// Writes the offered content, if it waits.
+    pub fn accept(&mut self, name: &str) -> Result<(), CliError> {
+        if let Some(text) = self.offered.get(name).cloned() {
+            self.write(name, &text)?;
+            self.offered.remove(name);
+            self.files.insert(name.to_owned(), Written { digest: digest(&text), unlisted: None });
         }
         Ok(())
     }
 
-    /// The certificates that the crt-list marks as refused.
-    pub fn refused(&self) -> Result<Refused, CliError> {
-        let list = self.read(LIST)?;
-        let marked = list.lines().filter_map(|line| line.strip_prefix(REFUSED)?.split_once(' '));
-        Ok(marked.map(|(name, digest)| (name.to_owned(), digest.to_owned())).collect())
+    /// Takes the offered content back, if it was written without this HAProxy's check.
+    pub fn refuse(&mut self, name: &str) -> Result<(), CliError> {
+        if !self.offered.contains_key(name) {
+            self.offered.insert(name.to_owned(), self.content(name)?);
+            self.remove(name)?;
+        }
+        Ok(())
     }
 
-    /// Writes the crt-list, and notes the files that are no longer needed.
-    pub fn publish(&mut self, entries: &Entries, refused: &Refused) -> Result<(), CliError> {
-        let mut list = String::new();
-        for (name, entry) in entries {
-            if refused.get(name) == Some(&entry.digest) {
-                list += &format!("{REFUSED}{name} {}\n", entry.digest);
-                continue;
-            }
-            for line in entry.lines(&entry.digest) {
-                list += &format!("{} {line}\n", self.path(name).display());
+    /// Writes the crt-list for the entries that have a file, and notes the files that are no longer needed.
+    pub fn publish(&mut self, entries: &Entries) -> Result<(), CliError> {
+        let mut list = HEADER.to_owned();
+        for (name, lines) in entries {
+            let Some(file) = self.files.get(name) else { continue };
+            for filters in lines {
+                list += &format!("{} {}\n", self.path(name).display(), line(filters, &file.digest));
             }
         }
         self.write(LIST, &list)?;
+        self.offered.retain(|name, _| entries.contains_key(name));
         let now = Instant::now();
-        for (name, unlisted) in &mut self.files {
-            *unlisted = (!entries.contains_key(name)).then(|| unlisted.unwrap_or(now));
+        for (name, file) in &mut self.files {
+            file.unlisted = (!entries.contains_key(name)).then(|| file.unlisted.unwrap_or(now));
         }
         Ok(())
     }
 
     /// Removes the files that the crt-list has not named for this long.
     pub fn sweep(&mut self, delay: Duration) -> Result<(), CliError> {
-        let due = self.files.iter().filter(|(_, unlisted)| unlisted.is_some_and(|since| since.elapsed() >= delay));
-        for name in Vec::from_iter(due.map(|(name, _)| name.clone())) {
-            let path = self.path(&name);
-            file::remove_if_there(&path).map_err(|error| CliError::file(&path, error))?;
-            self.files.remove(&name);
+        let due = self.files.iter().filter(|(_, file)| file.unlisted.is_some_and(|since| since.elapsed() >= delay));
+        Vec::from_iter(due.map(|(name, _)| name.clone())).iter().try_for_each(|name| self.remove(name))
+    }
+
+    /// Writes a file, unless it has this content already.
+    fn write(&mut self, name: &str, text: &str) -> Result<(), CliError> {
+        let path = self.path(name);
+        if !fs::read(&path).is_ok_and(|found| found == text.as_bytes()) {
+            file::write_synced(&path, text.as_bytes(), PUBLIC, true).map_err(|error| CliError::file(&path, error))?;
             self.changes += 1;
         }
         Ok(())
     }
+
+    fn remove(&mut self, name: &str) -> Result<(), CliError> {
+        let path = self.path(name);
+        file::remove_if_there(&path).map_err(|error| CliError::file(&path, error))?;
+        self.files.remove(name);
+        self.changes += 1;
+        Ok(())
+    }
+}
+
+fn digest(text: &str) -> String {
+    hex::encode(&Sha256::digest(text.as_bytes())[..12])
 }
 
 /// Finds our files of certificates, and removes the temporary files that a killed process has left.
@@ -172,5 +217,39 @@ fn has_header(path: &Path) -> io::Result<bool> {
     match File::open(path)?.read_exact(&mut start) {
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(false),
         read => read.map(|()| start == HEADER.as_bytes()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NAME: &str = "shop.aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa.pem";
+
+    /// The content that a start of HAProxy would load.
+    fn listed(directory: &mut Directory) -> Option<String> {
+        directory.publish(&Entries::from([(NAME.to_owned(), vec!["shop.example".to_owned()])])).unwrap();
+        let list = fs::read_to_string(directory.path(LIST)).unwrap();
+        let line = list.lines().nth(1)?;
+        let text = fs::read_to_string(line.split(' ').next().unwrap()).unwrap();
+        assert!(line.ends_with(&digest(&text)), "{line}");
+        Some(text.replace(HEADER, ""))
+    }
+
+    #[test]
+    fn the_list_names_only_contents_that_haproxy_has_accepted() {
+        let place = tempfile::tempdir().unwrap();
+        let mut directory = Directory::open(place.path(), true).unwrap();
+        directory.offer(NAME, "first").unwrap();
+        assert_eq!(listed(&mut directory), None);
+        directory.accept(NAME).unwrap();
+        directory.offer(NAME, "renewed").unwrap();
+        directory.refuse(NAME).unwrap();
+        assert_eq!(listed(&mut directory).unwrap(), "first");
+        directory.offer(NAME, "first").unwrap();
+        directory.refuse(NAME).unwrap();
+        assert_eq!(listed(&mut directory), None);
+        directory.accept(NAME).unwrap();
+        assert_eq!(listed(&mut directory).unwrap(), "first");
     }
 }

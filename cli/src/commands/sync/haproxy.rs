@@ -14,14 +14,16 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 
-use super::catalog::{Entries, Entry, digest_in};
-use super::directory::{Directory, LIST, Refused, is_file_name};
+use super::catalog::{Entries, digest_in, line};
+use super::directory::{Directory, LIST, is_file_name};
 use crate::commands::error::CliError;
 
 /// Longest wait for one response.
 const RESPONSE_MAX: Duration = Duration::from_secs(10);
 /// Largest response, in bytes: a list of some million lines.
 const RESPONSE_BYTES_MAX: usize = 1 << 30;
+/// HAProxy's default `tune.bufsize`.
+const BUFFER_BYTES_DEFAULT: usize = 16384;
 /// The part of `tune.bufsize` that a command leaves free, in bytes.
 const RESERVE_BYTES: usize = 1024;
 /// End of a response in the interactive mode.
@@ -45,7 +47,7 @@ impl Process {
 enum Failure {
     /// HAProxy cannot use the content.
     Refused(String),
-    /// Only this certificate is concerned, and HAProxy could start with it.
+    /// HAProxy has not seen the content.
     Skipped(String),
     /// The run cannot continue.
     Broken(CliError),
@@ -64,16 +66,17 @@ type Loaded = Vec<(u64, String)>;
 pub struct Haproxy {
     socket: PathBuf,
     stream: UnixStream,
+    /// Its `tune.bufsize`; read by [`Haproxy::apply`].
     buffer_bytes: usize,
     /// The process that responds.
     pub process: Process,
 }
 
 impl Haproxy {
-    /// Connects to the process that has the socket now. `buffer_bytes` is its `tune.bufsize`.
-    pub async fn connect(socket: &Path, buffer_bytes: usize) -> Result<Self, CliError> {
+    /// Connects to the process that has the socket now.
+    pub async fn connect(socket: &Path) -> Result<Self, CliError> {
         let stream = UnixStream::connect(socket).await.map_err(|error| no_response(socket, &error))?;
-        let mut haproxy = Self { socket: socket.to_owned(), stream, buffer_bytes, process: Process::default() };
+        let mut haproxy = Self { socket: socket.to_owned(), stream, buffer_bytes: 0, process: Process::default() };
         haproxy.command("prompt").await?;
         let info = haproxy.command("show info").await?;
         let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok());
@@ -82,50 +85,42 @@ impl Haproxy {
         Ok(haproxy)
     }
 
-    /// Makes HAProxy serve these entries. Returns a message for each certificate that it does not serve as wanted, and
-    /// updates `refused`.
-    pub async fn apply(
-        &mut self,
-        directory: &Directory,
-        entries: &Entries,
-        refused: &mut Refused,
-    ) -> Result<Vec<String>, CliError> {
+    /// Makes HAProxy serve these entries, and writes the contents that it accepts. Returns a message for each
+    /// certificate that it does not serve as wanted.
+    pub async fn apply(&mut self, directory: &mut Directory, entries: &Entries) -> Result<Vec<String>, CliError> {
         let list = directory.path(LIST).display().to_string();
         let prefix = list.strip_suffix(LIST).unwrap_or_default();
         let mut loaded = self.lines(&list, prefix).await?;
         let stored = self.stored(prefix).await?;
-        let mut problems = Vec::new();
-        refused.retain(|name, _| entries.contains_key(name));
-        for (name, entry) in entries {
-            let path = format!("{prefix}{name}");
+        let pools = self.command("show pools").await?;
+        let size = pools.split_once("Pool buffer (").and_then(|(_, rest)| rest.split(' ').next()?.parse().ok());
+        self.buffer_bytes = size.unwrap_or(BUFFER_BYTES_DEFAULT);
+        // A full disk does not keep changes from HAProxy.
+        let (mut problems, mut written) = (Vec::new(), Ok(()));
+        for (name, filters) in entries {
+            let (path, digest) = (format!("{prefix}{name}"), directory.digest(name));
             // The lines that remain in `loaded` are deleted below.
             let lines = loaded.entry(name.clone()).or_default();
-            let mut digest = Some(entry.digest.clone());
-            if lines.is_empty() || lines.iter().any(|(_, line)| digest_in(line) != digest.as_deref()) {
-                let uploaded = match directory.read(name) {
-                    Ok(pem) => self.upload(&path, &pem, stored.contains(name)).await,
-                    Err(error) => Err(Failure::Skipped(error.to_string())),
-                };
-                if let Err(failure) = uploaded {
-                    if matches!(failure, Failure::Refused(_)) {
-                        refused.insert(name.clone(), entry.digest.clone());
-                    }
-                    problems.push(message(name, failure)?);
-                    // Its earlier content goes on serving, for the names that it has now.
-                    digest = lines.iter().find_map(|(_, line)| digest_in(line)).map(str::to_owned);
+            let served = async {
+                if lines.is_empty() || lines.iter().any(|(_, line)| digest_in(line) != Some(digest.as_str())) {
+                    let pem = directory.content(name).map_err(|error| Failure::Skipped(error.to_string()))?;
+                    self.upload(&path, &pem, stored.contains(name)).await?;
                 }
+                self.add(&list, &path, filters, &digest, lines).await
+            };
+            let Err(failure) = served.await else {
+                written = written.and(directory.accept(name));
+                continue;
+            };
+            if matches!(failure, Failure::Refused(_)) {
+                written = written.and(directory.refuse(name));
             }
-            let Some(digest) = digest else { continue };
-            match self.add(&list, &path, entry, &digest, lines).await {
-                Ok(()) if digest == entry.digest => drop(refused.remove(name)),
-                Ok(()) => {}
-                Err(failure) => {
-                    if matches!(failure, Failure::Refused(_)) {
-                        refused.insert(name.clone(), digest);
-                    }
-                    problems.push(message(name, failure)?);
-                    lines.clear();
-                }
+            problems.push(message(name, failure)?);
+            // Its earlier content goes on serving, for the names that it has now.
+            if let Some(earlier) = lines.iter().find_map(|(_, line)| digest_in(line)).map(str::to_owned)
+                && let Err(Failure::Broken(error)) = self.add(&list, &path, filters, &earlier, lines).await
+            {
+                return Err(error);
             }
         }
         for (name, lines) in &loaded {
@@ -140,7 +135,7 @@ impl Haproxy {
             // It stays if another part of the configuration uses it.
             self.command(&format!("del ssl cert {prefix}{name}")).await?;
         }
-        Ok(problems)
+        written.map(|()| problems)
     }
 
     /// The lines of our files in HAProxy's crt-list. Lines that somebody else has added are left alone.
@@ -211,11 +206,11 @@ impl Haproxy {
         &mut self,
         list: &str,
         path: &str,
-        entry: &Entry,
+        filters: &[String],
         digest: &str,
         loaded: &mut Loaded,
     ) -> Result<(), Failure> {
-        for line in entry.lines(digest) {
+        for line in filters.iter().map(|filters| line(filters, digest)) {
             if let Some(position) = loaded.iter().position(|(_, found)| *found == line) {
                 loaded.remove(position);
                 continue;
@@ -235,7 +230,7 @@ impl Haproxy {
         // A larger request gets no response: HAProxy 2.6 closes the connection, and 3.2 waits.
         let needed = request.len() + RESERVE_BYTES;
         if needed > self.buffer_bytes {
-            let fix = format!("HAProxy's `tune.bufsize` and --haproxy-bufsize must be at least {needed}");
+            let fix = format!("HAProxy's `tune.bufsize` must be at least {needed}");
             return Err(Failure::Skipped(format!("too large for the runtime API; {fix}")));
         }
         // Each line of the payload may have the prompt `+ `.
@@ -244,7 +239,13 @@ impl Haproxy {
 
     async fn command(&mut self, command: &str) -> Result<String, CliError> {
         let response = timeout(RESPONSE_MAX, exchange(&mut self.stream, command)).await;
-        response.unwrap_or_else(|late| Err(late.into())).map_err(|error| no_response(&self.socket, &error))
+        let response = response.unwrap_or_else(|late| Err(late.into()));
+        let response = response.map_err(|error| no_response(&self.socket, &error))?;
+        // Another client's command is running. The next pass repeats ours.
+        if response.contains("currently locked") {
+            return Err(CliError::Conflict(format!("HAProxy: {}", one_line(&response))));
+        }
+        Ok(response)
     }
 }
 
@@ -270,9 +271,7 @@ fn message(name: &str, failure: Failure) -> Result<String, CliError> {
 
 fn refusal(response: &str) -> Failure {
     let reason = one_line(response);
-    if response.contains("currently locked") {
-        Failure::Broken(CliError::Conflict(format!("HAProxy: {reason}")))
-    } else if response.to_lowercase().contains("private key") {
+    if response.to_lowercase().contains("private key") {
         Failure::Refused(format!("{reason} Does HAProxy load the provider `remote_cinnabar`?"))
     } else {
         Failure::Refused(reason)

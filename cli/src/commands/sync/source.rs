@@ -13,7 +13,6 @@ use cinnabar_authority_api::names::NameError;
 use cinnabar_authority_api::{CertId, Hostname, ZoneId};
 use cinnabar_edge_api::client::EdgeClient;
 use cinnabar_edge_api::proto;
-use sha2::{Digest, Sha256};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use tonic::{Response, Status, Streaming};
 
@@ -80,7 +79,7 @@ impl Source {
         sleep_until(until).await;
     }
 
-    /// Handles the notices: updates the catalog and writes the files of certificates.
+    /// Handles the notices: updates the catalog and offers the files of certificates.
     pub async fn fetch(&mut self, directory: &mut Directory) -> Result<(), CliError> {
         let notices = std::mem::replace(&mut self.notices, BTreeSet::from([String::new()]));
         let mut agent = self.client.agent();
@@ -97,7 +96,8 @@ impl Source {
             self.stream = Some(stream);
         }
         // A name whose record is refused has an error for an answer, and is missing in the listing.
-        if notices.contains("") || self.fetch_names(&notices, directory).await.is_err() {
+        if notices.contains("") || self.fetch_names(&notices, directory).await.is_err() || !self.catalog.knows(&notices)
+        {
             self.fetch_all(directory).await?;
         }
         self.notices.clear();
@@ -135,7 +135,7 @@ impl Source {
         }
     }
 
-    /// Notes that a certificate serves a name, and writes its file unless that is in `written`.
+    /// Notes that a certificate serves a name, and offers its file unless that is in `written`.
     fn insert(
         &mut self,
         found: &proto::Certificate,
@@ -158,9 +158,13 @@ impl Source {
                     return Ok(());
                 }
             };
-            directory.write(&file, &pem)?;
-            let digest = hex::encode(&Sha256::digest(pem.as_bytes())[..12]);
-            let certificate = Certificate { digest, kind: found.kind, needs_tls13: found.min_tls_version >= TLS13 };
+            directory.offer(&file, &pem)?;
+            let certificate = Certificate {
+                id: id.to_string(),
+                hostnames: stub::hostnames(&found.chain).unwrap_or_default(),
+                kind: found.kind,
+                needs_tls13: found.min_tls_version >= TLS13,
+            };
             self.catalog.certificates.insert(file.clone(), certificate);
             written.insert((file.clone(), version));
         }

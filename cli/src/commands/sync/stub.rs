@@ -4,12 +4,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use base64ct::{Base64, Encoding};
-use cinnabar_authority_api::{CertId, ZoneId};
+use cinnabar_authority_api::{CertId, Hostname, ZoneId};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use pkcs8::SubjectPublicKeyInfoRef;
 use pkcs8::der::asn1::AnyRef;
 use pkcs8::der::{self, Decode, Encode, Tag};
-use x509_parser::prelude::{FromDer, X509Certificate};
+use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 /// Bytes of a path that are percent-encoded in a URI.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
@@ -24,6 +24,16 @@ pub fn pem(zone: &ZoneId, id: &CertId, chain: &[impl AsRef<[u8]>], socket: &Path
     let stub = stub(&uri, leaf.public_key().raw).map_err(|error| error.to_string())?;
     let chain: String = chain.iter().map(|certificate| block("CERTIFICATE", certificate.as_ref())).collect();
     Ok(chain + &block("PRIVATE KEY", &stub))
+}
+
+/// The DNS names of a chain's leaf.
+pub fn hostnames(chain: &[impl AsRef<[u8]>]) -> Option<Vec<Hostname>> {
+    let (_, leaf) = X509Certificate::from_der(chain.first()?.as_ref()).ok()?;
+    let names = leaf.subject_alternative_name().ok()??.value.general_names.iter().filter_map(|name| match name {
+        GeneralName::DNSName(name) => name.to_ascii_lowercase().parse().ok(),
+        _ => None,
+    });
+    Some(names.collect())
 }
 
 /// PKCS #8 with the URI and the public key where the secret would be.
