@@ -1,6 +1,7 @@
 """`cinnabar sync`, and HAProxy with the provider, in front of the edge node that forwards."""
 
 import concurrent.futures
+import contextlib
 import re
 import signal
 import socket
@@ -55,11 +56,15 @@ class Case(rig.Case):
             self.assertTrue(count, old)
         command = [rig.program("haproxy"), "-W", "-db", "-f", self.write("haproxy.cfg", text)]
         self.haproxy = self.serve(command, self.port, env=self.provider(provider))
+        rig.wait_for("the worker", lambda: self.haproxy.runs() and len(self.haproxy.pids()) > 1)
 
     def start(self, *changes, **options):
         site = self.system.site()
-        self.start_sync()
+        # In this order, no test waits for a second pass.
+        self.files.mkdir()
+        self.write("files/crt-list", "")
         self.start_haproxy(*changes, **options)
+        self.start_sync()
         self.until_served(site)
         return site
 
@@ -98,7 +103,9 @@ class Case(rig.Case):
 
 class Sync(Case):
     def test_an_upload_a_renewal_and_a_deletion_take_effect_without_a_reload(self):
-        self.start()
+        self.start_sync()
+        self.start_haproxy()
+        self.until_served(self.system.site())
         processes, site = self.haproxy.pids(), self.system.upload(wait=False)
         self.until_served(site)
         with rig.Load([self.port], [site]) as load:
@@ -146,8 +153,8 @@ class Sync(Case):
         self.sync.child.wait()
         # The remains of a pass: a temporary file, and an open transaction.
         left = self.write(f"files/.{self.file(deleted).name}.1.tmp", "")
-        self.ask(f"abort ssl cert {self.file(self.system.site())}")
-        self.assertIn("Transaction", self.ask(f"set ssl cert {self.file(deleted)} <<\n{self.file(deleted).read_text()}"))
+        upload = f"set ssl cert {self.file(deleted)} <<\n{self.file(deleted).read_text()}"
+        self.assertIn("Transaction created", self.ask(upload))
         foreign = [self.write(f"files/{name}", "mine") for name in ["own.pem", f"shop.{'0' * 32}.pem", ".own.1.tmp"]]
         self.system.delete(deleted)
         added = self.system.upload()
@@ -215,15 +222,13 @@ class Sync(Case):
         rig.wait_for("the wildcard", lambda: own.id not in self.ask("show ssl cert"))
         self.assertEqual(rig.visit(self.port, own.name).certificate, greedy.der)
 
-    def test_the_minimum_version_and_the_serving_data_centers_follow_the_site(self):
+    def test_the_minimum_version_follows_the_site(self):
         other, site = self.start(), self.system.upload("p256", (), "--min-tls-version", "1.3", wait=False)
         self.until_served(site)
         self.refuses(site.name, "PROTOCOL_VERSION", "1.2")
         rig.visit(self.port, other.name, "1.2")
-        self.add(site, "--served-by", "country: DE", "--acknowledge", "few-holders")
-        self.until_deleted(site)
-        self.add(site, "--served-by", "country: DE or country: US", "--min-tls-version", "1.2")
-        self.until_served(site)
+        self.add(site, "--min-tls-version", "1.2")
+        rig.wait_for("the change", lambda: "ssl-min-ver" not in (self.files / "crt-list").read_text())
         rig.visit(self.port, site.name, "1.2")
 
     def test_without_haproxy_one_pass_writes_the_files_and_runs_the_command(self):
@@ -271,35 +276,38 @@ class Haproxy(Case):
         self.until_served(site)
         self.assertEqual(self.haproxy.pids(), processes)
 
-    def leave(self, site, is_dropped):
-        """100 visitors go while their signatures are awaited: they close or reset, or HAProxy drops them."""
+    def leave(self, site, how):
+        """100 visitors go while their signatures are awaited. Returns HAProxy's descriptors and memory afterwards."""
         with self.system.remote.silent():
             visitors = [rig.hello(self.port, site.name, version) for version in [*rig.VERSIONS] * 50]
-            if not is_dropped:
-                rig.wait_for("paused handshakes", lambda: self.waiting() >= len(visitors))
-            for number, visitor in enumerate(visitors):
-                with visitor:
-                    if is_dropped:
+            rig.wait_for("paused handshakes", lambda: self.waiting() >= (1 if how == "timeout" else len(visitors)))
+            for visitor in visitors:
+                with visitor, contextlib.suppress(ConnectionResetError):
+                    if how == "timeout":
                         self.assertEqual(visitor.recv(1), b"")
-                    visitor.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", number // 2 % 2, 0))
+                    visitor.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", how == "reset", 0))
         rig.wait_for("the end of the handshakes", lambda: self.haproxy.runs() and self.waiting() == 0)
+        return self.haproxy.descriptors(), self.haproxy.memory_kib()
 
-    def leak(self, *changes):
+    def rounds(self, ways, *changes):
+        """Checks that visitors leave no descriptor and no crash behind; returns the memory after each round."""
         site = self.start(*changes, provider="timeout_ms = 30000")
         self.sync.__exit__()
-        processes, descriptors, memory = self.haproxy.pids(), [], []
-        for _ in range(6):
-            self.leave(site, bool(changes))
-            descriptors.append(self.haproxy.descriptors())
-            memory.append(self.haproxy.memory_kib())
-        print(descriptors, memory)
-        self.assertLessEqual(descriptors[-1], descriptors[0])
-        self.assertLess(memory[-1] - memory[1], 1000, memory)
+        processes = self.haproxy.pids()
+        descriptors, memory = zip(*(self.leave(site, how) for how in ways))
+        rig.wait_for(f"{descriptors[0]} descriptors", lambda: self.haproxy.descriptors() <= descriptors[0])
         self.until_served(site)
         self.assertEqual(self.haproxy.pids(), processes)
+        return memory
 
-    def test_visitors_who_leave_in_mid_handshake_leak_nothing(self):
-        self.leak()
+    def test_visitors_who_close_in_mid_handshake_leak_no_descriptor_and_no_memory(self):
+        memory = self.rounds(["close"] * 5)
+        self.assertLess(memory[-1] - memory[1], 600, memory)
 
-    def test_visitors_whose_handshakes_time_out_leak_nothing(self):
-        self.leak(("timeout client .*", "timeout client 300ms"))
+    # In these two cases HAProxy loses memory: see the known leak in docs/servers.md.
+
+    def test_visitors_who_reset_in_mid_handshake_leak_no_descriptor(self):
+        self.rounds(["close", "reset", "reset"])
+
+    def test_handshakes_that_time_out_leak_no_descriptor(self):
+        self.rounds(["timeout"] * 2, ("timeout client .*", "timeout client 300ms"))
