@@ -195,8 +195,21 @@ class Sync(Case):
             self.assertEqual(done.returncode, 1)
             for site in weak:
                 self.assertIn(f"{site.id}.pem: HAProxy refuses it", done.stderr)
-            self.assertTrue(rig.serves(self.port, steady) and rig.serves(self.port, added))
+            self.assertIn("as the edge node says: 2;", done.stderr)
+            for site in (steady, added):
+                self.assertEqual(rig.visit(self.port, site.name).certificate, site.der)
             self.haproxy.__exit__()
+
+    def test_the_certificate_after_a_refused_one_is_accepted(self):
+        self.start()
+        self.sync.__exit__()
+        weak, added = certify(rig.Site(), "weak", [["-sha1"]]), self.system.upload()
+        self.ask("new ssl cert weak.pem")
+        self.ask(f"set ssl cert weak.pem <<\n{weak.certificate.read_text()}{weak.key.read_text()}")
+        self.ask("commit ssl cert weak.pem")
+        self.assertIn("Failed!", self.ask(f"add ssl crt-list {self.files}/crt-list weak.pem"))
+        self.assertEqual(self.once("--haproxy", self.api).stderr, "")
+        self.assertTrue(rig.serves(self.port, added))
 
     def test_the_largest_chain_with_100_names_needs_the_printed_buffer(self):
         names = [f"{'n' * 60}{number}.{'m' * 60}.{'o' * 60}.shop.example" for number in range(100)]

@@ -184,7 +184,10 @@ impl Haproxy {
                 return Err(unexpected("new ssl cert", &response).into());
             }
         }
-        let response = self.send(&format!("set ssl cert {path}"), pem).await?;
+        // The stub goes first. After a refusal, HAProxy leaves an error on OpenSSL's stack, and OpenSSL then does not
+        // look for a provider's key behind a certificate.
+        let (chain, stub) = pem.split_at(pem.find("-----BEGIN PRIVATE KEY").unwrap_or(0));
+        let response = self.send(&format!("set ssl cert {path}"), &format!("{stub}{chain}")).await?;
         if let Some(other) = response.strip_prefix("Transaction updated for certificate ") {
             // Somebody has just begun a transaction. It now has our certificate, and must not be committed.
             self.command(&format!("abort ssl cert {}", one_line(other).trim_end_matches('!'))).await?;
