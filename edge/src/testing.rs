@@ -481,12 +481,8 @@ impl Build<'_> {
         let directory = tempfile::tempdir().unwrap();
         let socket = directory.path().join("edge.sock");
         let listener = UnixListener::bind(&socket).unwrap().into();
-        tokio::spawn(serve_local(
-            Routes::new(signer(service.clone())),
-            Socket::grpc(listener, uids),
-            metrics,
-            shutdown.clone(),
-        ));
+        let routes = Routes::new(signer(service.clone()));
+        tokio::spawn(serve_local(routes, Socket::grpc(listener, uids), metrics, shutdown.clone()));
         let local = EdgeClient::new(&socket);
         let _directory = directory;
         Node { machine, data_center, address, socket, service, router, records, keys, shutdown, tls, local, _directory }

@@ -11,12 +11,14 @@ use rustix::time::{self, Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerF
 
 use crate::call::{Call, Step};
 use crate::error::{Error, Reason, Result};
-use crate::ffi::now;
 use crate::pool::Link;
 use crate::protocol::Response;
 
+/// Reads `CLOCK_MONOTONIC`.
+pub type Clock = fn() -> Duration;
+
 /// Completes a call on this thread.
-pub fn block(mut call: Call) -> Result<Response> {
+pub fn block(mut call: Call, now: Clock) -> Result<Response> {
     loop {
         let now = now();
         match call.step(now)? {
@@ -42,11 +44,12 @@ pub fn block(mut call: Call) -> Result<Response> {
 pub struct Waiter {
     epoll: OwnedFd,
     call: Option<Call>,
+    now: Clock,
 }
 
 impl Waiter {
-    pub fn new() -> Result<Self> {
-        Ok(Self { epoll: epoll::create(epoll::CreateFlags::CLOEXEC).map_err(cannot_wait)?, call: None })
+    pub fn new(now: Clock) -> Result<Self> {
+        Ok(Self { epoll: epoll::create(epoll::CreateFlags::CLOEXEC).map_err(cannot_wait)?, call: None, now })
     }
 
     pub fn descriptor(&self) -> RawFd {
@@ -55,7 +58,7 @@ impl Waiter {
 
     /// Runs a call until it must wait, which is `None`.
     pub fn start(&mut self, mut call: Call) -> Result<Option<Response>> {
-        match call.step(now())? {
+        match call.step((self.now)())? {
             Step::Wait(until) => {
                 self.watch(&mut call.link, until).map_err(cannot_wait)?;
                 self.call = Some(call);

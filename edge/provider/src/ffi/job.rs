@@ -7,6 +7,7 @@ use std::ffi::{c_int, c_void};
 use std::ptr;
 
 use super::library::{self, Opaque, library};
+use super::now;
 use crate::call::Call;
 use crate::error::{Reason, Result};
 use crate::protocol::Response;
@@ -14,7 +15,7 @@ use crate::wait::{self, Waiter};
 
 /// Completes a call. It pauses inside a job, and blocks outside.
 pub fn complete(call: Call) -> Result<Response> {
-    let Some(waiter) = waiter()? else { return wait::block(call) };
+    let Some(waiter) = waiter()? else { return wait::block(call, now) };
     // SAFETY: the wait context owns the waiter, and outlives every run of its job. No reference spans a pause.
     unsafe {
         let mut response = (*waiter).start(call)?;
@@ -41,7 +42,7 @@ fn waiter() -> Result<Option<*mut Waiter>> {
             return Ok(None);
         }
         if (crypto.ASYNC_WAIT_CTX_get_fd)(context, key, &mut descriptor, &mut data) != 1 {
-            let waiter = Box::new(Waiter::new()?);
+            let waiter = Box::new(Waiter::new(now)?);
             (descriptor, data) = (waiter.descriptor(), Box::into_raw(waiter).cast());
             if (crypto.ASYNC_WAIT_CTX_set_wait_fd)(context, key, descriptor, data, clean_up) != 1 {
                 clean_up(context, key, descriptor, data);

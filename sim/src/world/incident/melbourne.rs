@@ -80,7 +80,7 @@ fn limits() -> Vec<String> {
     vec![
         "The published system had several connections: each of them has this bound.".to_owned(),
         "The edge node itself was measured with half of all requests 175 ms away: 99 % of the local ones had \
-         their signature within 0.43 ms (docs/performance.md)."
+         their signature within 0.43 ms (`make bench-edge`)."
             .to_owned(),
     ]
 }
