@@ -241,7 +241,7 @@ class Sync(Case):
         self.refuses(site.name, "PROTOCOL_VERSION", "1.2")
         rig.visit(self.port, other.name, "1.2")
         self.add(site, "--min-tls-version", "1.2")
-        rig.wait_for("the change", lambda: "ssl-min-ver" not in (self.files / "crt-list").read_text())
+        rig.wait_for("the change", lambda: f"{site.id}.pem {site.name} " in (self.files / "crt-list").read_text())
         rig.visit(self.port, site.name, "1.2")
 
     def test_without_haproxy_one_pass_writes_the_files_and_runs_the_command(self):
