@@ -30,7 +30,7 @@ use tokio::time::{Instant, timeout_at};
 use tokio_rustls::server::TlsStream;
 
 use crate::error::HandshakeError;
-use crate::limits::{DRAWS_MAX, HANDSHAKE_TIME_MS, NAMES, NAMES_BYTES};
+use crate::limits::{ALERT_MARGIN, DRAWS_MAX, HANDSHAKE_TIME_MS, NAMES, NAMES_BYTES};
 use crate::observer::Observer;
 use crate::replay::{self, Tape, Wanted};
 use crate::resolver::Resolver;
@@ -153,7 +153,7 @@ impl Acceptor {
 
     /// Finds the site and gets the signature, unless the session is resumed. `configure` changes the settings of this
     /// connection, except its certificates; it is called again if the cached site is outdated, and its last result is
-    /// returned. The caller enforces the deadline, and then calls [`Wire::finish`] or [`Wire::refuse`].
+    /// returned. It ends just before the deadline; the caller then calls [`Wire::finish`] or [`Wire::refuse`].
     ///
     /// # Errors
     /// [`HandshakeError`].
@@ -164,7 +164,7 @@ impl Acceptor {
         deadline: Instant,
         configure: impl Fn(&Site, &mut ServerConfig) -> T,
     ) -> Result<(Flight, Option<SignedBy>, T), HandshakeError> {
-        let mut cached = self.resolver.cached(&hello.name);
+        let (mut cached, deadline) = (self.resolver.cached(&hello.name), deadline - ALERT_MARGIN);
         loop {
             let (site, was_cached) = match cached.take() {
                 Some(site) => (site, true),
@@ -176,7 +176,8 @@ impl Acceptor {
             }
             let configured = configure(&site, &mut config);
             config.cert_resolver = site.clone();
-            match self.attempt(wire, site, config, deadline).await {
+            let attempt = timeout_at(deadline, self.attempt(wire, site, config, deadline)).await;
+            match attempt.unwrap_or_else(|_| Err(HandshakeError::Timeout)) {
                 // The notice of a change is still on its way.
                 Err(HandshakeError::Signature(rejection))
                     if was_cached && rejection.code == RejectionCode::UnknownCertificate => {}

@@ -51,10 +51,12 @@ impl HandshakeError {
     pub(crate) const fn alert(&self) -> Option<[u8; 7]> {
         match self {
             Self::UnknownName(_) | Self::NoName => Some(alert(UNRECOGNIZED_NAME)),
-            Self::Edge(_) | Self::Certificate { .. } | Self::Signature(_) => Some(alert(INTERNAL_ERROR)),
+            Self::Edge(_) | Self::Certificate { .. } | Self::Signature(_) | Self::Timeout => {
+                Some(alert(INTERNAL_ERROR))
+            }
             Self::NoScheme => Some(alert(HANDSHAKE_FAILURE)),
             Self::NoHello(_) | Self::TooLong => Some(alert(UNEXPECTED_MESSAGE)),
-            Self::Timeout | Self::Tls(_) | Self::Io(_) => None,
+            Self::Tls(_) | Self::Io(_) => None,
         }
     }
 }

@@ -10,6 +10,8 @@ pub const HELLO_BYTES_MAX: usize = 16 * 1024;
 pub const OPENING_BYTES_MAX: usize = 3 * HELLO_BYTES_MAX;
 /// Maximum number of server randoms for one handshake, if its message cannot be signed. The last one has another group.
 pub const DRAWS_MAX: usize = 3;
+/// A handshake gives up this long before its deadline, so that the visitor still gets an alert.
+pub const ALERT_MARGIN: Duration = Duration::from_millis(10);
 /// Maximum number of bytes per read of a ClientHello.
 pub const HELLO_READ_BYTES: usize = 2048;
 /// Approximate memory of a site without its certificate chains, in bytes.

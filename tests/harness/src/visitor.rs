@@ -11,8 +11,8 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 
-/// Time limit of one step of a visit.
-const STEP_MAX: Duration = Duration::from_secs(10);
+/// Time limit of one step of a visit. It outlasts the terminator's own, whose alert tests wait for.
+const STEP_MAX: Duration = Duration::from_secs(20);
 /// Maximum length of an answer, in bytes.
 const ANSWER_BYTES_MAX: u64 = 64 * 1024;
 

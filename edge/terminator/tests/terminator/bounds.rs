@@ -32,9 +32,10 @@ async fn silent_and_slow_clients_are_disconnected() {
     while slow.write_all(&[unfinished.next().expect("it is cut before the hello is complete")]).await.is_ok() {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    // A missing signature also ends the handshake.
+    // A missing signature also ends the handshake, with an alert.
     world.edge.delay_ms.store(120_000, Ordering::SeqCst);
-    terminator.connect(&world.client(TLS13), "a.example").await.unwrap_err();
+    let ended = terminator.connect(&world.client(TLS13), "a.example").await.unwrap_err().to_string();
+    assert!(ended.contains("alert: InternalError"), "{ended}");
     world.edge.delay_ms.store(0, Ordering::SeqCst);
     terminator.until("cinnabar_terminator_handshakes_total", &["timeout"], 3.0).await;
     // An open connection without data is also closed.
