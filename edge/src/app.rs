@@ -36,7 +36,7 @@ use crate::keyserver_client::KeyServerClient;
 use crate::keyserver_client::addresses::{Sockets, system_resolver};
 use crate::limits::{
     LINK_SOCKETS_MAX, LISTENER_CONNECTIONS_MAX, LISTENER_HANDSHAKES_MAX, LOCAL_CONNECTIONS_MAX, PEER_CONNECTIONS_MAX,
-    POLL_INTERVAL, REFUSED_CONNECTIONS_MAX, STARTUP_POLL_INTERVAL,
+    POLL_INTERVAL, REFUSED_CONNECTIONS_MAX, STARTUP_CATCH_UP_MAX, STARTUP_POLL_INTERVAL,
 };
 use crate::metrics;
 use crate::record_index::{RecordIndex, RecordIndexParams, Staleness};
@@ -112,8 +112,7 @@ pub async fn run_seen(
     let authority = MachineClient::new(channel);
     let shutdown = replica.shutdown().clone();
 
-    let (routing, canaries) = start_signing(&conf, &replica, &env, &record_index, &keyring, version)?;
-    let _ = begun.set((record_index.clone(), keyring.clone()));
+    let (routing, canaries) = start_signing(&conf, &replica, &env, &record_index, &keyring, begun, version)?;
     shutdown.spawn(follow_enrolment(key.clone(), replica.tls().clone(), shutdown.clone()));
     shutdown.spawn(record_index.clone().run(shutdown.clone()));
     shutdown.spawn(keyring.clone().run(shutdown.clone()));
@@ -161,6 +160,7 @@ fn start_signing(
     env: &Env,
     record_index: &RecordIndex,
     keyring: &Keyring,
+    begun: LoadedState,
     version: &str,
 ) -> Result<(Routing, Arc<History>), ProcessError> {
     let routing = Routing::default();
@@ -173,6 +173,7 @@ fn start_signing(
         keyring: keyring.clone(),
         replica: replica.replica().clone(),
         tls: replica.tls().clone(),
+        begun,
         routing: routing.clone(),
         canaries: canaries.clone(),
         version: version.to_owned(),
@@ -273,11 +274,11 @@ fn refuse_demo_only(conf: &EdgeConfig) -> Result<(), ProcessError> {
     Ok(())
 }
 
-/// Records and keys, as soon as they are loaded.
+/// Records and keys, as soon as they are loaded and the copy has had time to catch up.
 type LoadedState = Arc<OnceLock<(RecordIndex, Keyring)>>;
 
 fn check_health(health: &Health, begun: &LoadedState, limits: Staleness) {
-    const READING: &str = "the copy's records are being read";
+    const READING: &str = "the copy's records are being read and brought up to date";
     let known = begun.clone();
     health.check_ready("records", move || {
         let record_index = &known.get().ok_or(READING)?.0;
@@ -351,6 +352,7 @@ struct SigningSetup {
     replica: Arc<Replica>,
     tls: Arc<Tls>,
     distances: Option<Arc<Distances>>,
+    begun: LoadedState,
     routing: Routing,
     canaries: Arc<History>,
     version: String,
@@ -365,6 +367,8 @@ impl SigningSetup {
         local: LocalListener,
         listener: Option<Listeners>,
     ) -> Result<(), ProcessError> {
+        self.shutdown.run_or_stop(self.catch_up()).await;
+        let _ = self.begun.set((self.record_index.clone(), self.keyring.clone()));
         let Some(data_center) = self.placed().await? else { return Ok(()) };
         let Self { conf, env, record_index, tls, shutdown, .. } = &self;
         let mut metrics = SignMetrics::new();
@@ -420,6 +424,17 @@ impl SigningSetup {
         });
         let (record_index, history, env) = (self.record_index.clone(), self.canaries.clone(), self.env.clone());
         self.shutdown.spawn(Prober { record_index, sign, history, env }.run(self.shutdown.clone()));
+    }
+
+    /// Gives the copy a moment to catch up with its upstream. A crash loses the newest entries, and their sites would
+    /// be unknown again. Callers wait in the sockets' backlogs meanwhile.
+    async fn catch_up(&self) {
+        let deadline = self.env.clock.now() + STARTUP_CATCH_UP_MAX;
+        // The path is known from the first frame on.
+        let is_current = || !self.replica.path().is_empty() && self.record_index.is_caught_up();
+        while !is_current() && self.env.clock.now() < deadline {
+            tokio::time::sleep(STARTUP_POLL_INTERVAL).await;
+        }
     }
 
     /// Waits until signing may begin, and returns this machine's data center; none at a shutdown. Refuses settings that

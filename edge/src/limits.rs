@@ -406,6 +406,9 @@ const _: () = assert!(PEER_REQUESTS_OPEN_MAX < REQUESTS_OPEN_MAX && PEER_STREAMS
 
 // === the process ===
 
+/// Longest time for which a starting node waits for the store's newest entries. It is well within the 5 s for which
+/// servers wait through a restart.
+pub const STARTUP_CATCH_UP_MAX: Duration = Duration::from_secs(2);
 /// Interval at which a starting node checks whether it may sign. It is short because visitors are waiting.
 pub const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Interval at which gauges and the status are updated.

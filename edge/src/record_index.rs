@@ -338,6 +338,11 @@ impl RecordIndex {
         Ok(record_index)
     }
 
+    /// Have all entries been applied that the copy knows to be committed?
+    pub fn is_caught_up(&self) -> bool {
+        self.shared.inner.load().followed >= self.shared.local.committed()
+    }
+
     /// May this machine use records?
     fn check(&self) -> Result<(), Unusable> {
         self.shared.local.check_serving().map_err(|error| Unusable::Store(error.to_string()))?;

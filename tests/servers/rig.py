@@ -304,10 +304,10 @@ class Edge:
         authority = ["--authority", f"https://{system.customers}", "--ca", system.dir / "ca/ca.pem"]
         system.run("cinnabar", "edge", "enrol", "--config", self.config, "--token-file", token, *authority)
 
-    def start(self, *settings):
-        """Starts the node, with settings such as "router.pod_size=1", and waits until it is ready."""
+    def start(self, *settings, probe="/readyz"):
+        """Starts the node, with settings such as "router.pod_size=1", and waits until `probe` succeeds."""
         command = [paths.programs / "cinnabar", "edge", "--config", self.config, *(f"--set={s}" for s in settings)]
-        self.process = Process(command, self.dir / "edge.log", admin=self.admin).__enter__()
+        self.process = Process(command, self.dir / "edge.log", admin=self.admin, probe=probe).__enter__()
 
     def stop(self, kill=False):
         if kill:
@@ -349,7 +349,7 @@ class System(bench.System):
         at.mkdir()
         super().__init__(paths.programs, at, free_addresses)
         self.write("inventory.toml", bench.inventory(["fra-1", "iad-1"]))
-        stack.enter_context(self.start("voter", probe="/livez"))
+        self.voter = stack.enter_context(self.start("voter", probe="/livez"))
         self.run("cinnabar", "cluster", "init", self.store, "--server", self.store, *self.operator)
         stack.enter_context(self.start("issuer"))
         stack.enter_context(self.start("authority"))

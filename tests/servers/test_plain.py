@@ -3,6 +3,8 @@
 import contextlib
 import hashlib
 import os
+import select
+import signal
 import socket
 import unittest
 
@@ -106,6 +108,22 @@ class Plain(rig.Case):
             listed, after = listed + page.get(1, []), page.get(2)
         for name in site.names:
             self.assertIn(client.call(CERTIFICATES, {1: name.replace("*", "a").encode()})[2][1][0], listed)
+
+    def test_a_starting_node_catches_up_before_it_answers(self):
+        edge, voter = self.system.remote, self.system.voter.child
+        edge.stop(kill=True)
+        site = self.system.upload(wait=False)
+        edge.socket.unlink()
+        voter.send_signal(signal.SIGSTOP)
+        try:
+            edge.start(probe="/livez")
+            rig.wait_for("the socket", edge.socket.exists)
+            client = self.connect(edge=edge)
+            client.sendall(frame(1, CERTIFICATES, {1: site.name.encode()}))
+            select.select([client], [], [], 0.3)
+        finally:
+            voter.send_signal(signal.SIGCONT)
+        self.assertEqual([decode(found)[5] for found in client.response()[2].get(1, [])], [[site.der]])
 
     def test_ecdsa_takes_any_hash_in_tls_1_2_only(self):
         client = self.connect(edge=self.system.remote)
