@@ -44,7 +44,7 @@ class Case(rig.Case):
         self.sync = self.serve(self.command("--haproxy", self.api))
         rig.wait_for("the crt-list", (self.files / "crt-list").exists)
 
-    def start_haproxy(self, *changes, provider=""):
+    def start_haproxy(self, *changes, provider="", under=()):
         """The configuration of docs/servers.md with one thread, and with these replacements."""
         text = re.search(r"```haproxy\n(.*?)```", (rig.ROOT / "docs/servers.md").read_text(), re.DOTALL)[1]
         for old, new in [
@@ -54,9 +54,11 @@ class Case(rig.Case):
         ]:
             text, count = re.subn(old, new, text)
             self.assertTrue(count, old)
-        command = [rig.program("haproxy"), "-W", "-db", "-f", self.write("haproxy.cfg", text)]
+        # HAProxy's pools would hide its freed memory from valgrind.
+        mode = "-dMno-cache,no-global" if under else "-W"
+        command = [*under, rig.program("haproxy"), mode, "-db", "-f", self.write("haproxy.cfg", text)]
         self.haproxy = self.serve(command, self.port, env=self.provider(provider))
-        rig.wait_for("the worker", lambda: self.haproxy.runs() and len(self.haproxy.pids()) > 1)
+        rig.wait_for("the worker", lambda: self.haproxy.runs() and (under or len(self.haproxy.pids()) > 1))
 
     def start(self, *changes, **options):
         site = self.system.site()
@@ -258,7 +260,7 @@ class Sync(Case):
 class Haproxy(Case):
     def waiting(self):
         """The number of connections whose handshakes have paused: each has an epoll descriptor."""
-        worker = f"/proc/{self.haproxy.pids()[1]}/fd"
+        worker = f"/proc/{self.haproxy.pids()[-1]}/fd"
         listing = subprocess.run(["ls", "-l", worker], capture_output=True, text=True).stdout
         return listing.count("[eventpoll]") - 1
 
@@ -289,10 +291,10 @@ class Haproxy(Case):
         self.until_served(site)
         self.assertEqual(self.haproxy.pids(), processes)
 
-    def leave(self, site, how):
-        """100 visitors go while their signatures are awaited. Returns HAProxy's descriptors and memory afterwards."""
+    def leave(self, site, how, count=100):
+        """Visitors go while their signatures are awaited. Returns HAProxy's descriptors and memory afterwards."""
         with self.system.remote.silent():
-            visitors = [rig.hello(self.port, site.name, version) for version in [*rig.VERSIONS] * 50]
+            visitors = [rig.hello(self.port, site.name, version) for version in [*rig.VERSIONS] * (count // 2)]
             rig.wait_for("paused handshakes", lambda: self.waiting() >= (1 if how == "timeout" else len(visitors)))
             for visitor in visitors:
                 with visitor, contextlib.suppress(ConnectionResetError):
@@ -302,25 +304,32 @@ class Haproxy(Case):
         rig.wait_for("the end of the handshakes", lambda: self.haproxy.runs() and self.waiting() == 0)
         return self.haproxy.descriptors(), self.haproxy.memory_kib()
 
-    def rounds(self, ways, *changes):
-        """Checks that visitors leave no descriptor and no crash behind; returns the memory after each round."""
+    def rounds(self, how, *changes):
+        """Checks that visitors who leave in this way cost no descriptor, no memory and no process."""
         site = self.start(*changes, provider="timeout_ms = 30000")
         self.sync.__exit__()
         processes = self.haproxy.pids()
-        descriptors, memory = zip(*(self.leave(site, how) for how in ways))
+        descriptors, memory = zip(*(self.leave(site, way) for way in ["close", *[how] * 4]))
         rig.wait_for(f"{descriptors[0]} descriptors", lambda: self.haproxy.descriptors() <= descriptors[0])
         self.until_served(site)
         self.assertEqual(self.haproxy.pids(), processes)
-        return memory
-
-    def test_visitors_who_close_in_mid_handshake_leak_no_descriptor_and_no_memory(self):
-        memory = self.rounds(["close"] * 5)
         self.assertLess(memory[-1] - memory[1], 600, memory)
 
-    # In these two cases HAProxy loses memory: see the known leak in docs/servers.md.
+    def test_visitors_who_close_in_mid_handshake_leak_nothing(self):
+        self.rounds("close")
 
-    def test_visitors_who_reset_in_mid_handshake_leak_no_descriptor(self):
-        self.rounds(["close", "reset", "reset"])
+    def test_visitors_who_reset_in_mid_handshake_leak_nothing(self):
+        self.rounds("reset")
 
-    def test_handshakes_that_time_out_leak_no_descriptor(self):
-        self.rounds(["timeout"] * 2, ("timeout client .*", "timeout client 300ms"))
+    def test_handshakes_that_time_out_leak_nothing(self):
+        self.rounds("timeout", ("timeout client .*", "timeout client 300ms"))
+
+    def test_valgrind_finds_no_error_when_visitors_leave(self):
+        report = self.dir / "valgrind.txt"
+        site = self.start(provider="timeout_ms = 30000", under=[rig.program("valgrind"), f"--log-file={report}"])
+        self.sync.__exit__()
+        self.leave(site, "reset", count=4)
+        self.until_served(site)
+        self.haproxy.__exit__()
+        self.assertNotIn("Invalid", report.read_text())
+        self.assertIn("ERROR SUMMARY", report.read_text())

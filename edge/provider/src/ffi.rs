@@ -1,7 +1,7 @@
 //! The interface to OpenSSL 3 and later, and all unsafe code of the provider. This file has the entry point.
 //!
-//! `library.rs` finds libcrypto's functions, `params.rs` reads and writes parameters, and `job.rs` pauses. `keys.rs`,
-//! `signature.rs` and `loaders.rs` are the operations.
+//! `library.rs` finds libcrypto's functions, `params.rs` reads and writes parameters, and `job.rs` pauses.
+//! `abandoned.rs` ends the jobs of freed connections. `keys.rs`, `signature.rs` and `loaders.rs` are the operations.
 //!
 //! Invariant: a function that C calls runs all work that could panic in `guard`. Each has the signature of
 //! `openssl/core_dispatch.h`, without unused last arguments. A reference or `Box` there stands for a pointer that
@@ -17,6 +17,31 @@ macro_rules! dispatch {
     };
 }
 
+/// Declares a struct of C functions, and `find`, which looks all of them up by name.
+macro_rules! functions {
+    ($(#[$doc:meta])* $table:ident { $($name:ident: $type:ty,)* }) => {
+        $(#[$doc])*
+        #[allow(non_snake_case)]
+        pub struct $table {
+            $(pub $name: $type,)*
+        }
+
+        impl $table {
+            /// `file` must be a handle for `dlsym`.
+            pub unsafe fn find(file: Opaque) -> Option<Self> {
+                Some(Self {$(
+                    // SAFETY: the name ends with a zero, and the type is that of OpenSSL's header.
+                    $name: unsafe {
+                        let address = libc::dlsym(file, concat!(stringify!($name), "\0").as_ptr().cast());
+                        std::mem::transmute::<Opaque, Option<$type>>(address)?
+                    },
+                )*})
+            }
+        }
+    };
+}
+
+mod abandoned;
 mod job;
 mod keys;
 mod library;

@@ -7,7 +7,7 @@ use std::ffi::{c_int, c_void};
 use std::ptr;
 
 use super::library::{self, Opaque, library};
-use super::now;
+use super::{abandoned, now};
 use crate::call::Call;
 use crate::error::{Reason, Result};
 use crate::protocol::Response;
@@ -18,13 +18,18 @@ pub fn complete(call: Call) -> Result<Response> {
     let Some(waiter) = waiter()? else { return wait::block(call, now) };
     // SAFETY: the wait context owns the waiter, and outlives every run of its job. No reference spans a pause.
     unsafe {
-        let mut response = (*waiter).start(call)?;
+        let (descriptor, mut response) = ((*waiter).descriptor(), (*waiter).start(call)?);
         loop {
             if let Some(response) = response {
                 return Ok(response);
             }
             // If the pause fails, this is like an early resumption: the deadline still ends the loop.
+            abandoned::watch(descriptor);
             (library().crypto.ASYNC_pause_job)();
+            abandoned::unwatch(descriptor);
+            if abandoned::is_ending() {
+                return Err(Reason::Timeout.because("the server has closed the connection"));
+            }
             response = (*waiter).resume()?;
         }
     }
@@ -53,7 +58,8 @@ fn waiter() -> Result<Option<*mut Waiter>> {
     Ok(Some(data.cast()))
 }
 
-unsafe extern "C" fn clean_up(_context: Opaque, _key: *const c_void, _descriptor: c_int, waiter: Opaque) {
+unsafe extern "C" fn clean_up(_context: Opaque, _key: *const c_void, descriptor: c_int, waiter: Opaque) {
+    abandoned::unwatch(descriptor);
     // SAFETY: `waiter` has boxed it, and this is its only clean-up.
     library::free(Some(unsafe { Box::from_raw(waiter.cast::<Waiter>()) }));
 }

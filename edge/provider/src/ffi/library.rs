@@ -29,30 +29,6 @@ type CoreGetParams = unsafe extern "C" fn(*const c_void, Opaque) -> c_int;
 type CoreRead = unsafe extern "C" fn(Opaque, *mut u8, usize, *mut usize) -> c_int;
 type Cleanup = unsafe extern "C" fn(Opaque, *const c_void, c_int, Opaque);
 
-/// Declares a struct of C functions, and `find`, which looks all of them up by name.
-macro_rules! functions {
-    ($(#[$doc:meta])* $table:ident { $($name:ident: $type:ty,)* }) => {
-        $(#[$doc])*
-        #[allow(non_snake_case)]
-        pub struct $table {
-            $(pub $name: $type,)*
-        }
-
-        impl $table {
-            /// `file` must be a handle for `dlsym`.
-            pub unsafe fn find(file: Opaque) -> Option<Self> {
-                Some(Self {$(
-                    // SAFETY: the name ends with a zero, and the type is that of OpenSSL's header.
-                    $name: unsafe {
-                        let address = libc::dlsym(file, concat!(stringify!($name), "\0").as_ptr().cast());
-                        std::mem::transmute::<Opaque, Option<$type>>(address)?
-                    },
-                )*})
-            }
-        }
-    };
-}
-
 functions! {
     /// The public functions of libcrypto that the provider calls.
     Crypto {
