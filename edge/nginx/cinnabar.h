@@ -128,7 +128,7 @@ typedef struct {
 bool handshake_init(void);
 /* For every server of an address that has one with `cinnabar SOCKET`. A handshake begins in the default server, and
  * continues in the one that its name chooses. */
-void handshake_hook(ngx_http_ssl_srv_conf_t *tls, bool serves_sites);
+void handshake_hook(ngx_http_ssl_srv_conf_t *tls);
 
 #pragma GCC visibility pop
 

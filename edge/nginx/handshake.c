@@ -334,12 +334,12 @@ bool handshake_init(void) {
     return handshake_index >= 0;
 }
 
-void handshake_hook(ngx_http_ssl_srv_conf_t *tls, bool serves_sites) {
+void handshake_hook(ngx_http_ssl_srv_conf_t *tls) {
     SSL_CTX *context = tls->ssl.ctx;
     if (SSL_CTX_get_info_callback(context) == on_info) return;
     nginx_info_callback = SSL_CTX_get_info_callback(context);
     SSL_CTX_set_info_callback(context, on_info);
     SSL_CTX_set_client_hello_cb(context, on_client_hello, NULL);
     SSL_CTX_set_tlsext_servername_callback(context, on_server_name);
-    if (serves_sites) SSL_CTX_set_cert_cb(context, on_certificate, tls);
+    SSL_CTX_set_cert_cb(context, on_certificate, tls);
 }

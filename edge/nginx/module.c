@@ -98,7 +98,7 @@ static bool hook_server(ngx_conf_t *cf, ngx_http_core_srv_conf_t *server) {
                       "in %s:%ui", server->file_name, server->line);
         return false;
     }
-    handshake_hook(tls, conf->node);
+    handshake_hook(tls);
     return !conf->node || digest_client_rules(conf, tls);
 }
 

@@ -30,7 +30,7 @@ typedef struct {
     site_t *site;
     /* The id of the request, and the number of notices before it. */
     uint64_t id, notices;
-    ngx_msec_t queued_at;
+    ngx_msec_t queued_at, sent_at;
     u_char name[];
 } entry_t;
 
@@ -169,6 +169,7 @@ static void send_lookup(node_t *node, entry_t *entry) {
     u_char frame[LENGTH_BYTES + 32 + NAME_BYTES_MAX], *end = frame + LENGTH_BYTES;
     entry->id = ++node->last_id;
     entry->notices = node->notices;
+    entry->sent_at = ngx_current_msec;
     end = wire_varint(wire_varint(end, VARINT_TAG(REQUEST_ID)), entry->id);
     end = wire_varint(wire_varint(end, BYTES_TAG(REQUEST_CERTIFICATES)), (name.len < 0x80 ? 2 : 3) + name.len);
     end = wire_varint(wire_varint(end, BYTES_TAG(HOSTNAME)), name.len);
@@ -354,6 +355,11 @@ static void on_timer(ngx_event_t *timer) {
             link = ngx_queue_next(link);
             if (!has_passed(entry->queued_at, LOOKUP_TIMEOUT_MS)) continue;
             report(node, "lookup timed out", entry->index.str);
+            /* Its time in the queue says nothing against the connection, whose end would empty the cache. */
+            if (list == SENT && !has_passed(entry->sent_at, LOOKUP_TIMEOUT_MS)) {
+                wake_visitors(entry, true);
+                continue;
+            }
             drop(node, entry);
             if (list == SENT) {
                 disconnect(node);

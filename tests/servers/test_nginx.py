@@ -27,7 +27,7 @@ class Relay:
         self.path, self.edge, self.listener = path, edge, socket.create_server(str(path), family=socket.AF_UNIX)
         path.chmod(0o666)
         # `answers` maps a name to a function from the request's id to the bytes of the response.
-        self.names, self.signatures, self.answers = [], 0, {}
+        self.names, self.signatures, self.watches, self.answers = [], 0, 0, {}
         self.holds, self.held, self.lock = None, [], threading.Lock()
         self.spawn(self.accept)
 
@@ -62,6 +62,7 @@ class Relay:
             with self.lock:
                 self.names += [name] if name else []
                 self.signatures += SIGN in fields
+                self.watches += WATCH in fields
                 if name in self.answers:
                     worker.sendall(self.answers[name](fields[1][0]))
                 elif self.holds in fields:
@@ -75,11 +76,14 @@ class Relay:
         try:
             yield
         finally:
-            with self.lock:
-                for node, frame in self.held:
-                    with contextlib.suppress(OSError):
-                        node.sendall(frame)
-                self.holds, self.held = None, []
+            self.release(None)
+
+    def release(self, then_hold):
+        with self.lock:
+            for node, frame in self.held:
+                with contextlib.suppress(OSError):
+                    node.sendall(frame)
+            self.holds, self.held = then_hold, []
 
     def wait_until_held(self, count):
         rig.wait_for(f"{count} open requests", lambda: len(self.held) >= count)
@@ -348,6 +352,33 @@ class Nginx(rig.Case):
             self.assertRaises(BlockingIOError, first.recv, 1)
             self.visitors(far, 20)()
 
+    def test_a_stub_in_a_server_without_the_module_does_not_block(self):
+        site, other, relay = self.system.site(), self.system.site("p384"), self.relay()
+        stub = self.write("stub.pem", site.chain + rig.stub(site, relay.path))
+        block = f"server_name {site.name}; cinnabar off; ssl_certificate {stub}; ssl_certificate_key {stub};"
+        self.start(self.system.holder.socket, "", block)
+        self.serves(other)
+        with relay.holding(SIGN):
+            check = self.visitors(site, 2)
+            relay.wait_until_held(2)
+            self.serves(other)
+        check()
+
+    def test_a_lookup_that_has_spent_its_time_in_the_queue_does_not_end_the_connection(self):
+        relay = self.relay()
+        self.start(relay.path)
+        self.expected_errors = ["lookup timed out"]
+        with relay.holding(CERTIFICATES):
+            for number in range(32):
+                self.enterContext(rig.hello(self.port, f"{number}.queue.example"))
+            relay.wait_until_held(32)
+            last = self.enterContext(rig.hello(self.port, "last.queue.example"))
+            time.sleep(2)
+            relay.release(CERTIFICATES)
+            self.assertEqual(last.recv(1), b"\x15")
+        self.serves(self.system.site())
+        self.assertEqual(relay.watches, 1)
+
     def test_a_full_worker_still_gets_its_signatures(self):
         site, relay = self.system.site(), self.relay()
         # The listener, the master and the edge node take three connections.
@@ -461,8 +492,7 @@ class Nginx(rig.Case):
         self.start(self.system.remote.socket)
         self.expected_errors = ["cinnabar: edge node at"]
         with rig.Load([self.port] * 3, self.system.sites()) as load:
-            # The clean stop comes first: a killed node may start without the newest uploads.
-            for kill in (False, True):
+            for kill in (True, False):
                 self.system.remote.restart(kill=kill)
                 load.more()
         self.assertEqual(load.failed, [])
