@@ -33,6 +33,8 @@ pub struct Directory {
     files: BTreeMap<String, Written>,
     /// Contents that wait for [`Directory::accept`].
     offered: BTreeMap<String, String>,
+    /// Files that HAProxy has refused. They stay until the crt-list has stopped naming them.
+    refused: BTreeSet<String>,
     /// Does HAProxy check each content first?
     is_checked: bool,
     /// Files written or removed so far.
@@ -81,7 +83,8 @@ impl Directory {
             )),
         })?;
         let files = own_files(&path).map_err(failed)?.into_iter().map(|name| (name, Written::default())).collect();
-        let mut directory = Self { path, _lock: lock, files, offered: BTreeMap::new(), is_checked, changes: 0 };
+        let (offered, refused) = Default::default();
+        let mut directory = Self { path, _lock: lock, files, offered, refused, is_checked, changes: 0 };
         let list = directory.path(LIST);
         if fs::metadata(&list).map_or(0, |found| found.len()) == 0 {
             directory.write(LIST, HEADER)?;
@@ -144,7 +147,8 @@ impl Directory {
     pub fn refuse(&mut self, name: &str) -> Result<(), CliError> {
         if !self.offered.contains_key(name) {
             self.offered.insert(name.to_owned(), self.content(name)?);
-            self.remove(name)?;
+            self.files.remove(name);
+            self.refused.insert(name.to_owned());
         }
         Ok(())
     }
@@ -159,6 +163,11 @@ impl Directory {
             }
         }
         self.write(LIST, &list)?;
+        for name in std::mem::take(&mut self.refused) {
+            if !self.files.contains_key(&name) {
+                self.remove(&name)?;
+            }
+        }
         self.offered.retain(|name, _| entries.contains_key(name));
         let now = Instant::now();
         for (name, file) in &mut self.files {
@@ -248,7 +257,9 @@ mod tests {
         assert_eq!(listed(&mut directory).unwrap(), "first");
         directory.offer(NAME, "first").unwrap();
         directory.refuse(NAME).unwrap();
+        assert!(directory.path(NAME).exists(), "the list still names it");
         assert_eq!(listed(&mut directory), None);
+        assert!(!directory.path(NAME).exists());
         directory.accept(NAME).unwrap();
         assert_eq!(listed(&mut directory).unwrap(), "first");
     }
