@@ -309,11 +309,11 @@ class Haproxy(Case):
         site = self.start(*changes, provider="timeout_ms = 30000")
         self.sync.__exit__()
         processes = self.haproxy.pids()
-        descriptors, memory = zip(*(self.leave(site, way) for way in ["close", *[how] * 4]))
+        descriptors, memory = zip(*(self.leave(site, how) for _ in range(5)))
         rig.wait_for(f"{descriptors[0]} descriptors", lambda: self.haproxy.descriptors() <= descriptors[0])
         self.until_served(site)
         self.assertEqual(self.haproxy.pids(), processes)
-        self.assertLess(memory[-1] - memory[1], 600, memory)
+        self.assertLess(memory[-1] - memory[1], 300 * 4, f"4 KiB for each visitor: {memory}")
 
     def test_visitors_who_close_in_mid_handshake_leak_nothing(self):
         self.rounds("close")

@@ -97,7 +97,7 @@ fn register() -> Option<Ssl> {
 /// `SSL_new` calls it for every connection.
 unsafe extern "C" fn intercept(connection: Opaque) {
     let Some(Some(ssl)) = SSL.get() else { return };
-    // SAFETY: the connection exists, and has no callback of its own yet.
+    // SAFETY: the connection exists, and the server has not set a callback yet.
     unsafe { (ssl.SSL_set_info_callback)(connection, INFORM) };
 }
 
