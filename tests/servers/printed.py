@@ -162,10 +162,12 @@ class Apache(Server):
 
         def host(found, site):
             file = f"{site.certificate}\nSSLCertificateKeyFile {site.key}"
-            text = replace(found[0], r"\S+/shop\.ID\.pem", file) if site in own else found[0]
+            text = found[0]
+            if site in own:
+                text = replace(replace(text, r"(?<=<IfFile )[^>]+", str(site.key)), r"\S+/shop\.ID\.pem", file)
             return replace(text, r"www\.shop\.example", site.name).replace(".ID.", f".{site.id}.")
 
-        text = replace(text, "<VirtualHost.*</VirtualHost>\n", lambda at: "".join(host(at, s) for s in [*sites, *own]))
+        text = replace(text, "<IfFile.*</IfFile>\n", lambda at: "".join(host(at, site) for site in [*sites, *own]))
         for site in sites:
             file = self.files / f"shop.{site.id}.pem"
             rig.wait_for(file, lambda: file.exists() and site.chain in file.read_text())

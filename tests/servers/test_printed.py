@@ -104,6 +104,14 @@ class Printed(rig.Case):
 
         self.under_load(reload, OPENSSL)
 
+    def test_apache_reloads_after_a_customer_has_deleted_a_certificate(self):
+        site, deleted = self.system.site(), self.system.upload()
+        [apache] = self.start([self.system.holder], [deleted, site], [printed.Apache])
+        self.system.delete(deleted)
+        rig.wait_for("the deletion", lambda: not (apache.files / f"shop.{deleted.id}.pem").exists())
+        apache.reload()
+        self.assertTrue(rig.serves(apache.port, site))
+
     def test_no_handshake_fails_during_restarts_of_the_edge_nodes(self):
         def restart(servers, load):
             for kill in (False, True):
