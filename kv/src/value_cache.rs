@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use cinnabar_runtime::fs::{self, File, Mode};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 
 use self::index::{Extent, Index};
 use crate::limits::SNAPSHOT_RESERVE_BYTES;
@@ -30,8 +30,6 @@ const HEADER_BYTES: usize = 47;
 const BLOCK_BYTES: u64 = 256;
 /// The file system allocates space in such units.
 const PAGE_BYTES: u64 = 4096;
-/// Hits that are counted together, so that most of them do not wait for the index and its memory.
-const HITS_MAX: usize = 64;
 
 const _: () = assert!(PART_BYTES <= u16::MAX as usize);
 
@@ -72,8 +70,6 @@ pub struct ValueCache {
     file: File,
     dir: Box<Path>,
     index: Mutex<Index>,
-    /// Hits that the index has not counted yet. Locked after it.
-    hits: Mutex<Vec<ValueHash>>,
     /// Allows one write at a time. Reads do not take it.
     writing: Mutex<()>,
     is_loaded: AtomicBool,
@@ -123,19 +119,11 @@ impl ValueCache {
             file,
             dir: dir.into(),
             index: Mutex::new(Index::new(capacity)),
-            hits: Mutex::default(),
             writing: Mutex::new(()),
             is_loaded: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
             metrics,
         })
-    }
-
-    /// The index, with all hits counted.
-    fn index(&self) -> MutexGuard<'_, Index> {
-        let mut index = self.index.lock();
-        self.hits.lock().drain(..).for_each(|hash| index.note_read(&hash));
-        index
     }
 
     /// Finds the values of the last process; each is served as soon as it is found. Returns the bytes that they take.
@@ -144,13 +132,13 @@ impl ValueCache {
         while self.file.read_exact_at(&mut header, offset).is_ok() {
             match decode(&header, offset).filter(|(_, extent)| offset + extent.bytes <= end) {
                 Some((hash, extent)) => {
-                    self.index().insert(hash, extent);
+                    self.index.lock().insert(hash, extent);
                     offset += extent.bytes;
                 }
                 None => offset += BLOCK_BYTES,
             }
         }
-        let used = self.index().used_bytes();
+        let used = self.index.lock().used_bytes();
         self.metrics.value_cache_bytes.set(used as f64);
         self.is_loaded.store(true, Ordering::Release);
         used
@@ -159,19 +147,19 @@ impl ValueCache {
     /// Counts a read of a value that had to be fetched.
     pub fn note_miss(&self, hash: &ValueHash) {
         self.metrics.value_cache_misses.increment(1);
-        self.index().note_read(hash);
+        self.index.lock().note_read(hash);
     }
 
     /// Is some version of this part stored?
     pub fn has_version(&self, key: &PartKey<'_>) -> bool {
         let slot = key.slot();
-        self.index().newest(slot).is_some()
+        self.index.lock().newest(slot).is_some()
     }
 
     /// Would a value that another node has missed be stored now?
     pub fn has_room(&self, hash: &ValueHash, length: usize) -> bool {
         let Ok(length) = u16::try_from(length) else { return false };
-        let mut index = self.index();
+        let mut index = self.index.lock();
         let reads = index.reads(hash).max(1);
         self.is_loaded.load(Ordering::Acquire) && index.find_room(stored_bytes(length), reads).is_some()
     }
@@ -184,10 +172,10 @@ impl ValueCache {
     /// Stores a new version of a part in place of its cached version, if there is one.
     pub fn replace(&self, key: &PartKey<'_>, value: &[u8]) {
         let slot = key.slot();
-        let Some(old) = self.index().newest(slot) else { return };
+        let Some(old) = self.index.lock().newest(slot) else { return };
         let hash: ValueHash = blake3::hash(value).into();
         if hash != old {
-            let reads = self.index().take_reads(&old);
+            let reads = self.index.lock().take_reads(&old);
             self.store(slot, &hash, value, reads.max(1));
         }
     }
@@ -198,7 +186,7 @@ impl ValueCache {
             return false;
         }
         let _one = self.writing.lock();
-        let (bytes, mut index) = (stored_bytes(length), self.index());
+        let (bytes, mut index) = (stored_bytes(length), self.index.lock());
         let reads = index.reads(hash).max(reads_min);
         // A value that is offered again may be damaged. Its header may have had a wrong length.
         let known = index.remove(hash).filter(|known| known.bytes == bytes);
@@ -213,7 +201,7 @@ impl ValueCache {
             }
             return false;
         }
-        let mut index = self.index();
+        let mut index = self.index.lock();
         index.insert(*hash, extent);
         self.metrics.value_cache_bytes.set(index.used_bytes() as f64);
         true
@@ -238,12 +226,7 @@ impl ValueSource for ValueCache {
 
     fn note_hit(&self, hash: &ValueHash) {
         self.metrics.value_cache_hits.increment(1);
-        let mut hits = self.hits.lock();
-        hits.push(*hash);
-        if hits.len() >= HITS_MAX {
-            drop(hits);
-            drop(self.index());
-        }
+        self.index.lock().note_read(hash);
     }
 }
 
