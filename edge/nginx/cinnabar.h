@@ -45,6 +45,8 @@ enum {
     KINDS_MAX = 3,
     CHAIN_MAX = 16,
     DIGEST_BYTES = 32,
+    /* OpenSSL's security level 1. Signatures with MD5 and SHA-1 are below it. */
+    SECURITY_BITS_MIN = 80,
 };
 
 /* === wire.c === */

@@ -4,8 +4,9 @@
  * input, and we replace its event handlers until the handshake has ended. The ClientHello callback waits for the site.
  * The certificate callback installs it, and interrupts the handshake. The next step, which signs, runs in an ASYNC job
  * that the provider pauses.
- * Invariant: a connection with a paused job is never closed; the provider's deadline ends the job. nginx's choice of
- * the server, with its regular expressions, never runs on the 32 KiB stack of a job. */
+ * Invariant: a connection with a paused job is never closed; the provider's deadline ends the job. The job's
+ * descriptor is watched only during a pause: afterwards, the provider closes it or uses it for another visitor. nginx's
+ * choice of the server, with its regular expressions, never runs on the 32 KiB stack of a job. */
 
 #include "cinnabar.h"
 
@@ -184,7 +185,7 @@ static void wait_for_job(handshake_t *handshake, SSL *ssl) {
     size_t count;
     ngx_log_t *log = handshake->visitor->log;
     /* Without a free connection, nginx would log an alert at each attempt. */
-    bool may_watch = !handshake->signer && ngx_cycle->free_connection_n > 0;
+    bool may_watch = ngx_cycle->free_connection_n > 0;
     if (may_watch && SSL_get_all_async_fds(ssl, NULL, &count) && count == 1 &&
         SSL_get_all_async_fds(ssl, &fd, &count) && (handshake->signer = ngx_get_connection(fd, log))) {
         ngx_connection_t *signer = handshake->signer;
@@ -238,6 +239,7 @@ static void step(handshake_t *handshake) {
     while (!must_close(visitor) || SSL_waiting_for_async(ssl)) {
         if (handshake->lookup.is_waiting) return;
         bool is_job = SSL_get_mode(ssl) & SSL_MODE_ASYNC;
+        stop_waiting(handshake);
         ERR_clear_error();
         int error = SSL_get_error(ssl, SSL_do_handshake(ssl));
         if (SSL_waiting_for_async(ssl)) {
@@ -246,11 +248,8 @@ static void step(handshake_t *handshake) {
             wait_for_job(handshake, ssl);
             return;
         }
-        if (is_job) {
-            /* If a write has blocked, the signature is still to come. */
-            if (error != SSL_ERROR_WANT_WRITE) SSL_clear_mode(ssl, SSL_MODE_ASYNC);
-            stop_waiting(handshake);
-        }
+        /* If a write has blocked, the signature is still to come. */
+        if (is_job && error != SSL_ERROR_WANT_WRITE) SSL_clear_mode(ssl, SSL_MODE_ASYNC);
         if (error == SSL_ERROR_WANT_CLIENT_HELLO_CB) continue;
         if (error == SSL_ERROR_WANT_X509_LOOKUP && (SSL_get_mode(ssl) & SSL_MODE_ASYNC)) continue;
         if (error == SSL_ERROR_WANT_READ || error == SSL_ERROR_WANT_WRITE) {

@@ -116,9 +116,11 @@ static EVP_PKEY *make_key(const record_t *record, X509 *leaf, ngx_str_t socket) 
         end = escape(ngx_sprintf(end, "/"), record->id, "");
         end = escape(ngx_sprintf(end, "?socket="), socket, "-._~/");
         *end = '\0';
+        int yes = 1;
         OSSL_PARAM parameters[] = {
             OSSL_PARAM_utf8_string("cinnabar-uri", uri, end - uri),
             OSSL_PARAM_octet_string("cinnabar-spki", spki, spki_length),
+            OSSL_PARAM_int("cinnabar-lend-socket", &yes),
             OSSL_PARAM_END,
         };
         EVP_PKEY_fromdata(maker, &key, EVP_PKEY_KEYPAIR, parameters);
@@ -129,6 +131,13 @@ static EVP_PKEY *make_key(const record_t *record, X509 *leaf, ngx_str_t socket) 
     return key;
 }
 
+/* OpenSSL would refuse the whole chain for an old cross-certificate at its end, which no client needs. */
+static void drop_weak_end(STACK_OF(X509) *chain) {
+    int count = sk_X509_num(chain), bits;
+    if (count == 0 || !X509_get_signature_info(sk_X509_value(chain, count - 1), NULL, NULL, &bits, NULL)) return;
+    if (bits < SECURITY_BITS_MIN) X509_free(sk_X509_pop(chain));
+}
+
 static const char *make_certificate(certificate_t *made, const record_t *record, ngx_str_t socket) {
     made->slot = notice_slot(record->id);
     made->leaf = parse(record->chain[0]);
@@ -136,6 +145,7 @@ static const char *make_certificate(certificate_t *made, const record_t *record,
     bool ok = made->leaf && made->chain;
     for (size_t i = 1; ok && i < record->chain_length; i++) ok = add_issuer(made->chain, record->chain[i]);
     if (!ok) return "OpenSSL cannot read the certificate chain";
+    drop_weak_end(made->chain);
     made->key = make_key(record, made->leaf, socket);
     return made->key ? NULL : "the provider " PROVIDER " refuses the certificate's key";
 }

@@ -261,6 +261,20 @@ def ca():
     return directory() / "shop-ca.pem"
 
 
+def cross_sign(site, *options):
+    """Ends a site's chain with the run's CA, as another root has signed it with these options of `openssl x509`."""
+    root = site.certificate.with_suffix(".root.pem")
+    _certify("rsa", "Old root", root)
+    cross = run("openssl", "x509", "-in", ca(), "-CA", root, "-CAkey", root.with_suffix(".key"), "-days", 90, *options)
+    site.certificate.write_text(site.chain + cross)
+    return site
+
+
+def unloadable(site):
+    """Gives a site a chain that the authority accepts, and that OpenSSL refuses as too weak."""
+    return cross_sign(site, "-sha1", "-sigopt", "rsa_padding_mode:pss")
+
+
 def stub(site, edge_socket=None):
     """The PEM stub of an uploaded site (docs/formats.md), written without the product's code."""
 
@@ -379,6 +393,13 @@ class System(bench.System):
             wait_for(f"{edge.name} to sign for {site.name}", lambda: edge.signs(site))
         return site
 
+    def add(self, site, *options):
+        """Uploads a site, or replaces the one with its id. Does not wait."""
+        verb = ["replace", ZONE, site.id] if site.id else ["add", ZONE, "--policy", "country: DE"]
+        files = ["--certificate", site.certificate, "--key-file", site.key]
+        site.id = self.operate("cert", *verb, *files, *options)["id"]
+        return site
+
     def site(self, kind="p256"):
         """The shared site KIND.shop.example."""
         return self._site(kind)
@@ -394,9 +415,8 @@ class System(bench.System):
     def renew(self, site):
         """Replaces a site's certificate and key under its id; returns the new site. Does not wait."""
         new = Site(site.kind, site.names)
-        files = ["--certificate", new.certificate, "--key-file", new.key]
-        new.id = self.operate("cert", "replace", ZONE, site.id, *files)["id"]
-        return new
+        new.id = site.id
+        return self.add(new)
 
     def delete(self, site):
         self.operate("cert", "rm", ZONE, site.id)

@@ -191,6 +191,14 @@ class Nginx(rig.Case):
         self.serves(fallback)
         self.assertEqual(self.nginx.keys_in_memory([fallback, *self.system.sites()]), [fallback.name])
 
+    def test_a_last_certificate_with_sha1_is_left_out_and_another_one_stays(self):
+        self.start(self.system.holder.socket)
+        for digest, sent in ("-sha1", 1), ("-sha256", 2):
+            site = self.system.add(rig.cross_sign(rig.Site(), digest))
+            self.addCleanup(self.system.delete, site)
+            rig.wait_for("the upload", lambda: self.system.holder.signs(site))
+            self.assertEqual(self.s_client(site.name, "-showcerts").count("BEGIN CERTIFICATE"), sent)
+
     def test_a_name_has_a_wildcard_or_several_certificates(self):
         wildcard = self.system.upload("p256", ["*.nginx.shop.example"], wait=False)
         rsa, ecdsa = (self.system.upload(kind, ["both.nginx.shop.example"], wait=False) for kind in ("rsa", "p384"))
@@ -341,6 +349,17 @@ class Nginx(rig.Case):
             self.serves(cached)
             self.assertEqual(len(relay.held), 32)
         self.assertEqual([visit.result() for visit in visits], [None] * 40)
+
+    def test_an_established_connection_has_only_its_own_descriptor(self):
+        site = self.system.site()
+        self.start(self.system.holder.socket)
+        self.serves(site)
+        rig.wait_for("nginx to close", lambda: not self.connections())
+        before = self.nginx.descriptors()
+        for _ in range(8):
+            visitor = socket.create_connection(("127.0.0.1", self.port), rig.WAIT_MAX_S)
+            self.enterContext(rig.client("1.3").wrap_socket(visitor, server_hostname=site.name))
+        self.assertEqual(self.nginx.descriptors(), before + 8)
 
     def test_a_far_signature_does_not_delay_a_near_one(self):
         far, near = self.system.site(), self.system.site("ed25519")

@@ -42,7 +42,8 @@ import certificates  # noqa: E402
 import rig  # noqa: E402
 
 Plan = collections.namedtuple("Plan", "turns visits waiting_turns waiting_s names files served uploads")
-FULL = Plan(turns=15, visits=100, waiting_turns=5, waiting_s=2, names=100_000, files=10_000, served=12_000, uploads=10)
+FULL = Plan(turns=25, visits=100, waiting_turns=20, waiting_s=2, names=100_000, files=10_000, served=12_000,
+            uploads=10)
 QUICK = Plan(turns=1, visits=50, waiting_turns=1, waiting_s=0.5, names=1000, files=100, served=200, uploads=2)
 # The goals: three largest ratios, and a time.
 PROCESSOR_MAX, WAITING_MAX, NAMES_MAX, UPLOAD_MS_MAX = 1.25, 1.2, 0.1, 1000

@@ -42,6 +42,8 @@ pub enum Hash {
 /// A certificate's key at an edge node.
 pub struct Key {
     pub public: Public,
+    /// Does the server wait on the call's own socket (docs/formats.md, "Key stub")?
+    pub lends_socket: bool,
     spki_sha256: [u8; 32],
     zone: String,
     certificate: String,
@@ -87,7 +89,8 @@ impl Key {
         let public = Public::parse(spki).ok_or_else(|| {
             Reason::Key.because(format!("{zone}/{certificate}: the public key is not P-256, P-384, RSA or Ed25519"))
         })?;
-        Ok(Self { public, spki_sha256: Sha256::digest(spki).into(), zone, certificate, socket, pool: pool.clone() })
+        let spki_sha256 = Sha256::digest(spki).into();
+        Ok(Self { public, lends_socket: false, spki_sha256, zone, certificate, socket, pool: pool.clone() })
     }
 
     /// The request for a signature of the unhashed `message`.

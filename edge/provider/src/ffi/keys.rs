@@ -74,18 +74,23 @@ extern "C" fn import<const K: usize>(data: &mut KeyData, _selection: c_int, para
     guard(0, || {
         // OpenSSL also offers us other keys, to compare them. That is no error.
         let Some(uri) = params.bytes(c"cinnabar-uri").map(String::from_utf8_lossy) else { return Ok(0) };
-        let key = Key::from_uri(&data.pool, &uri, params.bytes(c"cinnabar-spki").unwrap_or_default())?;
+        let mut key = Key::from_uri(&data.pool, &uri, params.bytes(c"cinnabar-spki").unwrap_or_default())?;
         if key.public.kind() != KINDS[K] {
             return Err(Reason::Key.because(format!("{uri}: cinnabar-spki is a key of another algorithm")));
         }
+        key.lends_socket = params.setting(c"cinnabar-lend-socket").is_some_and(|value| value == "1");
         data.key = Some(Arc::new(key));
         Ok(1)
     })
 }
 
 extern "C" fn importable() -> *const Param<'static> {
-    const LIST: &[Param] =
-        &[Param::described(c"cinnabar-uri", TEXT), Param::described(c"cinnabar-spki", OCTETS), Param::END];
+    const LIST: &[Param] = &[
+        Param::described(c"cinnabar-uri", TEXT),
+        Param::described(c"cinnabar-spki", OCTETS),
+        Param::described(c"cinnabar-lend-socket", INTEGER),
+        Param::END,
+    ];
     LIST.as_ptr()
 }
 

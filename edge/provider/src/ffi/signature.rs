@@ -107,7 +107,8 @@ unsafe extern "C" fn sign(
             if room < written {
                 return Err(Reason::Scheme.because(format!("the signature needs {written} bytes, and has {room}")));
             }
-            let response = job::complete(key.sign(scheme, message)?)?;
+            let complete = if key.lends_socket { job::complete_on_socket } else { job::complete };
+            let response = complete(key.sign(scheme, message)?)?;
             let Response::Signature(signature) = response else { unreachable!("the call checks the kind") };
             // Callers size their buffers by the key, whatever `room` says.
             if !(1..=written).contains(&signature.len()) {
