@@ -245,3 +245,26 @@ tests:
             exp_annotations:
               summary: A rollout was undone, because nodes of a stage were unhealthy or silent.
               action: The log of that voter names the namespace. Run `cinnabar rollout status NAMESPACE`.
+
+  - name: sync cannot reach one HAProxy, and all refuse a certificate
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_sync_failing{instance="a",step="haproxy"}', values: "1x20" }
+      - { series: 'cinnabar_sync_failing{instance="b",step="haproxy"}', values: "0x14 1x2 0x3" }
+      - { series: 'cinnabar_sync_certificate_problems{instance="a"}', values: "2x20" }
+      - { series: 'cinnabar_sync_certificate_problems{instance="b"}', values: "2x20" }
+    alert_rule_test:
+      - alertname: CinnabarSyncFailing
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { severity: page, instance: a, step: haproxy }
+            exp_annotations:
+              summary: "The TLS server of a gets no renewals or deletions: haproxy fails."
+              action: "`journalctl -u cinnabar-sync` has the reason."
+      - alertname: CinnabarSyncCertificateRefused
+        eval_time: 17m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: A TLS server does not serve 2 certificates as uploaded.
+              action: "`journalctl -u cinnabar-sync` names them, with the reasons."

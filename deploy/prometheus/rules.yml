@@ -1,5 +1,5 @@
-# Alerts of a Cinnabar cluster. They expect the jobs of docs/monitoring.md, "Prometheus": voter, replica, authority, edge
-# and terminator, and one cluster for each Prometheus. Check and test them:
+# Alerts of a Cinnabar cluster. They expect the jobs of docs/monitoring.md, "Prometheus": voter, replica, authority,
+# edge, terminator and sync, and one cluster for each Prometheus. Check and test them:
 #   promtool check rules deploy/prometheus/rules.yml
 #   promtool test rules deploy/prometheus/rules.test.yml
 # `severity: page` wants a person now, `ticket` one of these days.
@@ -109,6 +109,23 @@ groups:
         annotations:
           summary: "Visitors of {{ $labels.instance }} are refused: no machine that may sign for them is reachable."
           action: "`cinnabar status` names the policies. See 'Policies that lose their holders' in docs/monitoring.md."
+
+      - alert: CinnabarSyncFailing
+        expr: cinnabar_sync_failing == 1
+        for: 5m
+        labels: { severity: page }
+        annotations:
+          summary: "The TLS server of {{ $labels.instance }} gets no renewals or deletions: {{ $labels.step }} fails."
+          action: "`journalctl -u cinnabar-sync` has the reason."
+
+      - alert: CinnabarSyncCertificateRefused
+        # One customer's certificate is refused on every machine: that is one alert.
+        expr: max(cinnabar_sync_certificate_problems) > 0
+        for: 15m
+        labels: { severity: ticket }
+        annotations:
+          summary: "A TLS server does not serve {{ $value }} certificates as uploaded."
+          action: "`journalctl -u cinnabar-sync` names them, with the reasons."
 
       - alert: CinnabarCanaryFailing
         # A machine probes a profile once a minute: one lost probe is no alert. No visitor may need this profile now.
@@ -252,7 +269,7 @@ groups:
           action: "Replace it while everything runs: `cinnabar rotate ca start`."
 
       - alert: CinnabarDown
-        expr: up{job=~"voter|replica|authority|edge|terminator"} == 0
+        expr: up{job=~"voter|replica|authority|edge|terminator|sync"} == 0
         for: 2m
         labels: { severity: ticket }
         annotations:

@@ -77,6 +77,9 @@ macro_rules! node_config {
             /// `admin_listen` of a terminator on this machine. Scrapers then read its pages here, under `/terminator`.
             #[serde(default)]
             pub terminator_admin: Option<SocketAddr>,
+            /// The same for `--admin-listen` of `cinnabar sync`, under `/sync`.
+            #[serde(default)]
+            pub sync_admin: Option<SocketAddr>,
             /// Certificate authority, certificate and key.
             pub tls: TlsFiles,
             /// `host:port` of the cluster's authority, which renews this node's certificate. Several are tried in turn.
@@ -121,6 +124,7 @@ macro_rules! node_config {
                     admin_listen: self.admin_listen,
                     metrics_listen: self.metrics_listen,
                     terminator_admin: self.terminator_admin,
+                    sync_admin: self.sync_admin,
                     tls: self.tls.clone(),
                     renew_from: self.renew_from.clone(),
                     attributes: self.attributes.clone(),
@@ -201,6 +205,7 @@ pub struct NodeConfig {
     pub admin_listen: Option<SocketAddr>,
     pub metrics_listen: Option<SocketAddr>,
     pub terminator_admin: Option<SocketAddr>,
+    pub sync_admin: Option<SocketAddr>,
     pub tls: TlsFiles,
     pub renew_from: Vec<String>,
     pub attributes: Vec<String>,

@@ -128,10 +128,12 @@ async fn start(
         tokio::spawn(admin.serve(pages.clone()));
     }
     if let Some(address) = conf.metrics_listen {
-        let pages = match conf.terminator_admin {
-            Some(terminator) => scrape::with_terminator(pages, terminator, env.net.clone()).map_err(config)?,
-            None => pages,
-        };
+        let mut pages = pages;
+        for (name, admin) in [("terminator", conf.terminator_admin), ("sync", conf.sync_admin)] {
+            if let Some(admin) = admin {
+                pages = scrape::with_proxy(pages, name, admin, env.net.clone()).map_err(config)?;
+            }
+        }
         scrape::start(address, tls.clone(), pages, &env).map_err(config)?;
     }
     if !conf.renew_from.is_empty() {

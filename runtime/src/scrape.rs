@@ -1,8 +1,8 @@
 //! Metrics and probes for other hosts: [`health::router`](crate::health::router), served over TLS, to certificates of
 //! role `scraper`.
 //!
-//! Flow: a process binds `metrics_listen` and spawns `serve`. A terminator has no certificate: the edge node next to it
-//! answers for it, under `/terminator`, with the answers of its loopback listener ([`with_terminator`]).
+//! Flow: a process binds `metrics_listen` and spawns `serve`. A terminator and `cinnabar sync` have no certificate: the
+//! edge node next to them passes on the responses of their loopback listeners ([`with_proxy`]).
 //! Invariant: a scraper can read these pages and nothing else, and a slow or greedy one costs others nothing:
 //! connections and their lives are bounded, and each scraper's requests are paced.
 
@@ -37,8 +37,8 @@ pub const CONNECTIONS_PER_SCRAPER_MAX: usize = 8;
 pub const PACE: Duration = Duration::from_millis(100);
 /// Scrapers whose pace is remembered.
 const SCRAPERS_MAX: usize = 1024;
-/// Limits on the terminator's answer.
-const TERMINATOR_LIMITS: Limits = Limits { timeout: Duration::from_secs(5), response_bytes_max: 4 * 1024 * 1024 };
+/// Limits on the response of another process.
+const PROXY_LIMITS: Limits = Limits { timeout: Duration::from_secs(5), response_bytes_max: 4 * 1024 * 1024 };
 
 /// Bounds of the port; scrapers are few.
 pub const LIMITS: AcceptorLimits = AcceptorLimits {
@@ -94,33 +94,39 @@ impl Pace {
     }
 }
 
-/// Adds `/terminator/metrics`, `/terminator/livez` and `/terminator/readyz`, as a terminator's `admin_listen` on
-/// this machine answers them.
+/// Adds `/NAME/metrics`, `/NAME/livez` and `/NAME/readyz`, as another process's `admin_listen` on this machine answers
+/// them.
 ///
 /// # Errors
 /// [`AdminError::NotLoopback`]: that traffic is neither encrypted nor authenticated.
-pub fn with_terminator(router: Router, address: SocketAddr, net: Arc<dyn Net>) -> Result<Router, AdminError> {
+pub fn with_proxy(
+    router: Router,
+    name: &'static str,
+    address: SocketAddr,
+    net: Arc<dyn Net>,
+) -> Result<Router, AdminError> {
     if !address.ip().is_loopback() {
         return Err(AdminError::NotLoopback { address });
     }
-    let client = Client::plain(address, TERMINATOR_LIMITS, net);
+    let client = Client::plain(address, PROXY_LIMITS, net);
     let page = move |request: Request| {
         let client = client.clone();
         async move {
-            fetch(&client, request.uri().to_string()).await.unwrap_or_else(|error| {
+            fetch(&client, name, request.uri().to_string()).await.unwrap_or_else(|error| {
                 let is_late = matches!(error, HttpError::Timeout);
                 let status = if is_late { StatusCode::GATEWAY_TIMEOUT } else { StatusCode::BAD_GATEWAY };
-                (status, format!("terminator at {address}: {error}\n")).into_response()
+                (status, format!("{name} at {address}: {error}\n")).into_response()
             })
         }
     };
-    let pages = ["/terminator/metrics", "/terminator/livez", "/terminator/readyz"];
-    Ok(pages.into_iter().fold(router, |router, path| router.route(path, get(page.clone()))))
+    let pages = ["metrics", "livez", "readyz"].map(|page| format!("/{name}/{page}"));
+    Ok(pages.into_iter().fold(router, |router, path| router.route(&path, get(page.clone()))))
 }
 
-/// Requests a page from the terminator, by its address under `/terminator`.
-async fn fetch(client: &Client, uri: String) -> Result<Response, HttpError> {
-    let request = Request::get(uri.split_once("/terminator/").map_or(uri.clone(), |(_, page)| format!("/{page}")));
+/// Requests a page from the other process, by its address under `/NAME`.
+async fn fetch(client: &Client, name: &str, uri: String) -> Result<Response, HttpError> {
+    let request =
+        Request::get(uri.split_once(&format!("/{name}/")).map_or(uri.clone(), |(_, page)| format!("/{page}")));
     let request = request.body(Body::empty()).map_err(|error| HttpError::Protocol(error.into()))?;
     let (head, body) = client.fetch(request).await?.into_parts();
     let kind = head.headers.get(header::CONTENT_TYPE).cloned();
@@ -262,14 +268,14 @@ mod tests {
         let recorder = PrometheusBuilder::new().build_recorder();
         metrics::with_local_recorder(&recorder, || metrics::counter!("terminator_total").increment(7));
         let terminator = AbortOnDropHandle::new(tokio::spawn(admin.serve(router(health, recorder.handle()))));
-        let served = serve_here(with_terminator(pages(), address, Arc::new(SystemNet)).unwrap());
+        let served = serve_here(with_proxy(pages(), "terminator", address, Arc::new(SystemNet)).unwrap());
         let mut client = served.connect(&served.tls(Role::Scraper, "prometheus")).await;
         let (status, page) = get_page(&mut client, "/terminator/metrics").await.unwrap();
         assert!(status == 200 && page.contains("terminator_total 7"), "{status} {page}");
         let (status, page) = get_page(&mut client, "/terminator/readyz?verbose").await.unwrap();
         assert!(status == 503 && page.contains("[-]edge no answer"), "{status} {page}");
         assert!(get_page(&mut client, "/metrics").await.unwrap().1.contains("test_total 3"));
-        let elsewhere = with_terminator(pages(), "192.0.2.1:80".parse().unwrap(), Arc::new(SystemNet));
+        let elsewhere = with_proxy(pages(), "terminator", "192.0.2.1:80".parse().unwrap(), Arc::new(SystemNet));
         assert!(matches!(elsewhere, Err(AdminError::NotLoopback { .. })));
         terminator.abort();
         let _ = terminator.await;

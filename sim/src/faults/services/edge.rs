@@ -93,6 +93,7 @@ impl Edge {
             admin_listen: None,
             metrics_listen: None,
             terminator_admin: None,
+            sync_admin: None,
             tls: TlsFiles { ca: file("ca.pem"), cert: file("machine.pem"), key: file("machine.key") },
             renew_from: Vec::new(),
             attributes: Vec::new(),
