@@ -11,6 +11,7 @@ import pwd
 import re
 import resource
 import signal
+import sys
 import tempfile
 import threading
 from pathlib import Path
@@ -92,8 +93,8 @@ class Server:
         env["OPENSSL_MODULES"] = self.dir
         return self.stack.enter_context(rig.Process(command, self.dir / f"{name}.log", port, env, cwd=self.dir))
 
-    def sync(self, *arguments):
-        self.spawn("sync", [rig.paths.programs / "cinnabar", *arguments, "--socket", self.edge.socket])
+    def sync(self, *arguments, **env):
+        self.spawn("sync", [rig.paths.programs / "cinnabar", *arguments, "--socket", self.edge.socket], **env)
 
     def reload(self):
         """Reloads as the server's systemd unit does, and waits until only new workers are left."""
@@ -149,7 +150,10 @@ class Apache(Server):
 
     def start(self, sites, own):
         self.files = Path(self.local("/var/lib/cinnabar-sync"))
-        self.sync("sync", "--directory", self.files)
+        check = self.dir / "check"
+        check.write_text(block("#!/usr/bin/python3").replace("/usr/bin/python3", sys.executable))
+        check.chmod(0o755)
+        self.sync("sync", "--directory", self.files, "--check", check, **self.provider())
         self.configure(sites, own)
         command = [rig.program("apache2"), "-DFOREGROUND", "-d", self.dir, "-f", self.config]
         self.process = self.spawn("apache", command, self.port, **self.provider())

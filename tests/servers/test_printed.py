@@ -112,6 +112,24 @@ class Printed(rig.Case):
         apache.reload()
         self.assertTrue(rig.serves(apache.port, site))
 
+    def test_apache_reloads_after_a_customer_has_uploaded_a_chain_that_it_cannot_load(self):
+        site, renewed = self.system.site(), self.system.upload()
+        self.addCleanup(self.system.delete, renewed)
+        [apache] = self.start([self.system.holder], [renewed, site], [printed.Apache])
+        self.system.add(rig.unloadable(renewed))
+        log, file = apache.dir / "sync.log", apache.files / f"shop.{renewed.id}.pem"
+        rig.wait_for("the change", lambda: file.name in log.read_text() or file.read_text().count("BEGIN CERT") == 2)
+        apache.reload()
+        self.assertTrue(rig.serves(apache.port, site))
+        self.assertIn("ca md too weak", log.read_text().lower())
+        renewed = self.system.renew(renewed)
+        rig.wait_for("the next change", lambda: renewed.chain in file.read_text())
+
+    def test_a_chain_that_ends_with_an_old_cross_certificate_is_served(self):
+        site = self.system.add(rig.cross_sign(rig.Site(), "-sha1"))
+        self.addCleanup(self.system.delete, site)
+        self.start([self.system.holder], [site])
+
     def test_no_handshake_fails_during_restarts_of_the_edge_nodes(self):
         def restart(servers, load):
             for kill in (False, True):

@@ -95,13 +95,6 @@ class Case(rig.Case):
         with self.assertRaisesRegex(ssl.SSLError, alert):
             rig.visit(self.port, name, *how)
 
-    def add(self, site, *options):
-        """Uploads a site, or replaces the one with its id."""
-        verb = ["replace", rig.ZONE, site.id] if site.id else ["add", rig.ZONE, "--policy", "country: DE"]
-        files = ["--certificate", site.certificate, "--key-file", site.key]
-        site.id = self.system.operate("cert", *verb, *files, *options)["id"]
-        return site
-
 
 class Sync(Case):
     def test_an_upload_a_renewal_and_a_deletion_take_effect_without_a_reload(self):
@@ -184,8 +177,7 @@ class Sync(Case):
         steady, renewed = self.start(), self.system.upload(wait=False)
         rig.wait_for("the list", lambda: self.is_listed(renewed))
         self.haproxy.__exit__()
-        # The authority does not look at the last signature of a chain. OpenSSL does.
-        weak = [self.add(certify(site, "weak", [["-sha1"]])) for site in (rig.Site(), renewed)]
+        weak = [self.system.add(rig.unloadable(site)) for site in (rig.Site(), renewed)]
         for site in weak:
             self.addCleanup(self.system.delete, site)
         added = self.system.upload()
@@ -205,7 +197,7 @@ class Sync(Case):
     def test_the_certificate_after_a_refused_one_is_accepted(self):
         self.start()
         self.sync.__exit__()
-        weak, added = certify(rig.Site(), "weak", [["-sha1"]]), self.system.upload()
+        weak, added = rig.unloadable(rig.Site()), self.system.upload()
         self.ask("new ssl cert weak.pem")
         self.ask(f"set ssl cert weak.pem <<\n{weak.certificate.read_text()}{weak.key.read_text()}")
         self.ask("commit ssl cert weak.pem")
@@ -215,7 +207,7 @@ class Sync(Case):
 
     def test_the_largest_chain_with_100_names_needs_the_printed_buffer(self):
         names = [f"{'n' * 60}{number}.{'m' * 60}.{'o' * 60}.shop.example" for number in range(100)]
-        site = self.add(certify(rig.Site(names=["large.shop.example", *names[1:]]), "large", [[]] * 7))
+        site = self.system.add(certify(rig.Site(names=["large.shop.example", *names[1:]]), "large", [[]] * 7))
         self.addCleanup(self.system.delete, site)
         self.start(("tune.bufsize .*", ""))
         rig.wait_for("the reason", lambda: "`tune.bufsize` must be at least" in self.sync.output())
@@ -229,7 +221,7 @@ class Sync(Case):
         self.start()
         # HAProxy would use the common name, and prefer a wildcard's ECDSA key to a name's own RSA key.
         own = self.system.upload("rsa", ["own.wild.shop.example"], wait=False)
-        greedy = self.add(certify(rig.Site(names=["a.wild.shop.example", "*.wild.shop.example"]), "bank.example", []))
+        greedy = self.system.add(certify(rig.Site(names=["a.wild.shop.example", "*.wild.shop.example"]), "bank.example", []))
         self.until_served(greedy, own)
         self.assertEqual(rig.visit(self.port, "any.wild.shop.example").certificate, greedy.der)
         self.refuses("bank.example", "UNRECOGNIZED_NAME")
@@ -242,7 +234,7 @@ class Sync(Case):
         self.until_served(site)
         self.refuses(site.name, "PROTOCOL_VERSION", "1.2")
         rig.visit(self.port, other.name, "1.2")
-        self.add(site, "--min-tls-version", "1.2")
+        self.system.add(site, "--min-tls-version", "1.2")
         rig.wait_for("the change", lambda: f"{site.id}.pem {site.name} " in (self.files / "crt-list").read_text())
         rig.visit(self.port, site.name, "1.2")
 
@@ -255,6 +247,26 @@ class Sync(Case):
         self.assertTrue(self.is_listed(site) and self.file(site).read_text() == copy.read_text())
         self.write("files/crt-list", "mine")
         self.assertIn("did not write this file", self.once().stderr)
+
+    def test_a_check_that_cannot_run_writes_nothing_and_refuses_nothing(self):
+        site, killed = self.system.site(), self.write("killed", "#!/bin/sh\nkill -9 $$\n")
+        killed.chmod(0o755)
+        for program, reason in [(self.dir / "missing", "No such file"), (killed, "SIGKILL")]:
+            self.assertRegex(self.once("--check", program).stderr, f"--check {program}: .*{reason}")
+            self.assertEqual([file.name for file in self.files.iterdir()], ["crt-list"])
+        self.assertEqual(self.once("--check", "true").returncode, 0)
+        self.assertTrue(self.is_listed(site))
+
+    def test_a_scraper_sees_through_the_edge_node_that_haproxy_is_away(self):
+        edge, ca, (admin, metrics) = self.system.remote, self.system.dir / "ca", rig.free_addresses(2)
+        self.system.run("cinnabar", "pki", "issue", "--ca", ca, "--role", "scraper", "--name", "p", "--out", ca / "p")
+        self.addCleanup(edge.restart)
+        edge.restart(f"replica.metrics_listen={metrics}", f"replica.sync_admin={admin}")
+        self.serve(self.command("--haproxy", self.api, "--admin-listen", admin))
+        name = "edge.bench.cinnabar.invalid"
+        curl = [rig.program("curl"), "-sS", "--cacert", ca / "ca.pem", "--cert", ca / "p.pem", "--key", ca / "p.key",
+                "--connect-to", f"{name}:443:{metrics}", f"https://{name}/sync/metrics"]
+        rig.wait_for("the failure", lambda: 'cinnabar_sync_failing{step="haproxy"} 1' in rig.run(*curl))
 
 
 class Haproxy(Case):
@@ -304,7 +316,7 @@ class Haproxy(Case):
         rig.wait_for("the end of the handshakes", lambda: self.haproxy.runs() and self.waiting() == 0)
         return self.haproxy.descriptors(), self.haproxy.memory_kib()
 
-    def rounds(self, how, *changes):
+    def rounds(self, how, *changes, kib_each=4):
         """Checks that visitors who leave in this way cost no descriptor, no memory and no process."""
         site = self.start(*changes, provider="timeout_ms = 30000")
         self.sync.__exit__()
@@ -313,10 +325,10 @@ class Haproxy(Case):
         rig.wait_for(f"{descriptors[0]} descriptors", lambda: self.haproxy.descriptors() <= descriptors[0])
         self.until_served(site)
         self.assertEqual(self.haproxy.pids(), processes)
-        self.assertLess(memory[-1] - memory[1], 300 * 4, f"4 KiB for each visitor: {memory}")
+        self.assertLess(memory[-1] - memory[1], 300 * kib_each, f"{kib_each} KiB for each visitor: {memory}")
 
     def test_visitors_who_close_in_mid_handshake_leak_nothing(self):
-        self.rounds("close")
+        self.rounds("close", kib_each=2)
 
     def test_visitors_who_reset_in_mid_handshake_leak_nothing(self):
         self.rounds("reset")

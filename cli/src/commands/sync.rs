@@ -1,10 +1,11 @@
 //! `cinnabar sync`: keeps a file for each certificate that the edge node serves, and HAProxy's crt-list.
 //!
 //! Flow of a pass: [`source`] fetches what has changed, [`catalog`] derives the lines, [`haproxy`] applies them to the
-//! running server, [`directory`] publishes them, and [`hook`] runs the operator's command. Invariant: a step that fails
-//! is repeated in the next pass, and only a complete catalog is published.
+//! running server or [`check`] tests their files, [`directory`] publishes them, and [`hook`] runs the operator's
+//! command. Invariant: a step that fails is repeated in the next pass, and only a complete catalog is published.
 
 mod catalog;
+mod check;
 mod directory;
 mod haproxy;
 mod hook;
@@ -26,6 +27,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use self::catalog::Entries;
+use self::check::Check;
 use self::directory::{Directory, LIST};
 use self::haproxy::{Haproxy, Process};
 use self::hook::Hook;
@@ -49,7 +51,7 @@ const PROBLEMS: &str = "cinnabar_sync_certificate_problems";
 const METRICS: [MetricSpec; 4] = [
     (CERTIFICATES, &[], "Certificates that serve a name"),
     (CHANGES, &[], "Files written or removed"),
-    (FAILING, &[("step", &["fetch", "publish", "haproxy", "exec"])], "1 while a step fails"),
+    (FAILING, &[("step", &["fetch", "publish", "haproxy", "check", "exec"])], "1 while a step fails"),
     (PROBLEMS, &[], "Certificates that are not served as the edge node says"),
 ];
 
@@ -66,6 +68,10 @@ pub struct Options {
     /// only after HAProxy has accepted it.
     #[arg(long, value_name = "SOCKET")]
     haproxy: Option<PathBuf>,
+    /// Program that gets the path of each new content, which is written only if the program exits with 0. For servers
+    /// that do not start if they refuse one file.
+    #[arg(long, value_name = "PROGRAM", conflicts_with = "haproxy")]
+    check: Option<PathBuf>,
     /// Shell command that reloads a server. It runs at the start and after changes, at most every 5 s.
     #[arg(long, value_name = "COMMAND")]
     exec: Option<String>,
@@ -91,16 +97,17 @@ struct Syncer {
     haproxy: Option<PathBuf>,
     /// The process that has all of `wanted`, except for these problems.
     applied: Option<(Process, Vec<String>)>,
+    check: Option<Check>,
 }
 
 /// Runs `sync`.
 pub fn run(options: Options, format: Format) -> Result<(), CliError> {
     let socket = std::path::absolute(&options.socket).map_err(|error| CliError::file(&options.socket, error))?;
-    let haproxy = options.haproxy.clone();
-    let directory = Directory::open(&options.directory, haproxy.is_some())?;
+    let (haproxy, check) = (options.haproxy.clone(), options.check.clone().map(Check::new));
+    let directory = Directory::open(&options.directory, haproxy.is_some() || check.is_some())?;
     block_on(async {
         let source = Source::new(socket);
-        let syncer = Syncer { source, directory, wanted: None, is_published: false, haproxy, applied: None };
+        let syncer = Syncer { source, directory, wanted: None, is_published: false, haproxy, applied: None, check };
         let hook = options.exec.clone().map(Hook::new);
         if options.once { syncer.once(hook, format).await } else { serve(syncer, hook, &options, format).await }
     })
@@ -128,6 +135,7 @@ async fn serve(syncer: Syncer, hook: Option<Hook>, options: &Options, format: Fo
 impl Syncer {
     async fn once(mut self, hook: Option<Hook>, format: Format) -> Result<(), CliError> {
         self.fetch().await?;
+        self.check().await?;
         // The second time finds a reload that has read the files before they were written.
         for _ in 0..2 {
             let applied = self.apply().await;
@@ -162,6 +170,7 @@ impl Syncer {
             let changes = self.directory.changes;
             failures.note("fetch", self.fetch().await);
             failures.note("haproxy", self.apply().await);
+            failures.note("check", self.check().await);
             failures.note("publish", self.publish(delay));
             if let Some(hook) = hook.as_mut().filter(|_| self.is_published)
                 && let Some(ended) = hook.poll(self.directory.changes)
@@ -216,9 +225,19 @@ impl Syncer {
         Ok(())
     }
 
+    /// Writes the contents that the operator's program accepts.
+    async fn check(&mut self) -> Result<(), CliError> {
+        let (Some(check), Some((entries, _))) = (&mut self.check, &self.wanted) else { return Ok(()) };
+        let changes = self.directory.changes;
+        let checked = check.apply(&mut self.directory, entries).await;
+        self.is_published &= self.directory.changes == changes;
+        checked
+    }
+
     fn problems(&self) -> Vec<String> {
         let of_haproxy = self.applied.iter().flat_map(|(_, problems)| problems);
-        self.wanted.iter().flat_map(|(_, problems)| problems).chain(of_haproxy).cloned().collect()
+        let of_server = of_haproxy.chain(self.check.iter().flat_map(Check::problems));
+        self.wanted.iter().flat_map(|(_, problems)| problems).chain(of_server).cloned().collect()
     }
 }
 

@@ -35,7 +35,7 @@ pub struct Directory {
     offered: BTreeMap<String, String>,
     /// Files that HAProxy has refused. They stay until the crt-list has stopped naming them.
     refused: BTreeSet<String>,
-    /// Does HAProxy check each content first?
+    /// Does HAProxy or `--check` check each content first?
     is_checked: bool,
     /// Files written or removed so far.
     pub changes: u64,
@@ -117,7 +117,12 @@ impl Directory {
         self.offered.get(name).map(|text| digest(text)).or_else(written).unwrap_or_default()
     }
 
-    /// Sets the wanted content of a certificate's file. Without HAProxy, it is written at once.
+    /// The files whose offered contents are not written yet.
+    pub fn waiting(&self) -> Vec<String> {
+        self.offered.keys().cloned().collect()
+    }
+
+    /// Sets the wanted content of a certificate's file. Without a check, it is written at once.
     pub fn offer(&mut self, name: &str, pem: &str) -> Result<(), CliError> {
         let text = format!("{HEADER}{pem}");
         let found = fs::read_to_string(self.path(name)).ok().filter(|found| found.starts_with(HEADER));

@@ -15,6 +15,15 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 /// Bytes of DER in one line of PEM, RFC 7468 section 2.
 const LINE_BYTES: usize = 48;
+/// Signatures with MD2, MD5 and SHA-1.
+const WEAK: [&str; 6] = [
+    "1.2.840.113549.1.1.2",
+    "1.2.840.113549.1.1.4",
+    "1.2.840.113549.1.1.5",
+    "1.3.14.3.2.29",
+    "1.2.840.10040.4.3",
+    "1.2.840.10045.4.1",
+];
 
 /// The chain and the stub, in PEM. The error is the reason why the leaf cannot be read.
 pub fn pem(zone: &ZoneId, id: &CertId, chain: &[impl AsRef<[u8]>], socket: &Path) -> Result<String, String> {
@@ -22,8 +31,18 @@ pub fn pem(zone: &ZoneId, id: &CertId, chain: &[impl AsRef<[u8]>], socket: &Path
     let (_, leaf) = X509Certificate::from_der(leaf.as_ref()).map_err(|error| error.to_string())?;
     let uri = format!("cinnabar:{zone}/{id}?socket={}", percent_encode(socket.as_os_str().as_bytes(), RESERVED));
     let stub = stub(&uri, leaf.public_key().raw).map_err(|error| error.to_string())?;
+    // OpenSSL would refuse the whole chain for an old cross-certificate at its end, which no client needs.
+    let chain = match chain {
+        [needed @ .., last] if !needed.is_empty() && has_weak_signature(last.as_ref()) => needed,
+        _ => chain,
+    };
     let chain: String = chain.iter().map(|certificate| block("CERTIFICATE", certificate.as_ref())).collect();
     Ok(chain + &block("PRIVATE KEY", &stub))
+}
+
+fn has_weak_signature(certificate: &[u8]) -> bool {
+    X509Certificate::from_der(certificate)
+        .is_ok_and(|(_, found)| WEAK.contains(&found.signature_algorithm.algorithm.to_id_string().as_str()))
 }
 
 /// The DNS names of a chain's leaf.
