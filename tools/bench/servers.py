@@ -9,9 +9,10 @@ that the server answers itself. A failed visit ends the run.
 - processor: time that the kernel counts for a visit with a local key. Ours is that of the server and of the whole edge
   node, whose background work is not subtracted. The peer is a server without the provider. They take turns, and the
   ratio is the median of the turns' ratios.
-- waiting: p99 of handshakes with a local key, while as many others wait for a distant one. The peer has the same local
-  visitors and no others. Arrivals are random and wait for no response; a latency starts at the planned arrival. A
-  control without a goal gives the other half a local key too: it separates the cost of waiting from that of the load.
+- waiting: p99 of handshakes with a local key, while as many others wait for a distant one. One peer has the same
+  arrivals, all with a local key. The other has only the measured half, so its ratio includes the queueing of twice the
+  load. Arrivals are random and wait for no response; a latency starts at the planned arrival. A p99 is the median of
+  the turns' p99, because one stall of a virtual machine decides that of all turns together.
 - names: time from the start of nginx to its first response, and its proportional set size (PSS) after it has served
   more names than its cache holds. The peer has a `server` block and two files for each name, and is extrapolated
   linearly. An upload is timed from the exit of `cert add`, for a name that nginx has just cached as unknown.
@@ -263,7 +264,7 @@ def processor(system, plan, report):
 
 def waiting(system, plan, report):
     near, far = system.upload(policy="country: US"), system.site("p256")
-    report.heading(f"p99 of {RATE} local handshakes a second (P-256, TLS 1.3), ms; peer: the same without others")
+    report.heading(f"p99 of {RATE} local handshakes a second (P-256, TLS 1.3), ms, while as many wait {DISTANCE_MS} ms")
 
     def p99_ms(latencies):
         return sorted(latencies)[math.ceil(0.99 * len(latencies)) - 1] * 1000
@@ -280,17 +281,16 @@ def waiting(system, plan, report):
                     now, lead = time.monotonic(), 1.5 * DISTANCE_MS / 1000
                     arrivals = poisson(other.name, now, lead + plan.waiting_s, f"other {turn}") if other else []
                     background = pool.submit(visit_all, ours.port, arrivals)
-                    measured[other] += visit_all(ours.port, poisson(near.name, now + lead, plan.waiting_s, turn))
+                    latencies = visit_all(ours.port, poisson(near.name, now + lead, plan.waiting_s, turn))
+                    measured[other].append(p99_ms(latencies))
                     others[other] += background.result()
             if min(others[far]) < DISTANCE_MS / 1000:
                 raise RuntimeError(f"a distant handshake took only {min(others[far]) * 1000:.1f} ms")
-            quiet, p50 = p99_ms(measured[None]), {key: median(values) * 1000 for key, values in measured.items()}
-            report.row(f"{server}, as many others wait {DISTANCE_MS} ms", p99_ms(measured[far]), quiet, WAITING_MAX,
-                       note=f"{len(measured[far]):,} handshakes; p50 {p50[far]:.1f} and {p50[None]:.1f}; "
-                            f"the others' p50 {median(others[far]) * 1000:.0f}")
-            report.row(f"{server}, control: as many others are local", p99_ms(measured[near]), quiet,
-                       note=f"p50 {p50[near]:.1f}; waiting over control "
-                            f"{p99_ms(measured[far]) / p99_ms(measured[near]):.2f}")
+            p99 = {other: median(turns) for other, turns in measured.items()}
+            report.row(f"{server}; peer: the others are local", p99[far], p99[near], WAITING_MAX,
+                       note=f"turns {min(measured[far]):.1f} to {max(measured[far]):.1f}")
+            report.row(f"{server}; peer: no others", p99[far], p99[None], WAITING_MAX,
+                       note=f"twice the load without waiting: {p99[near] / p99[None]:.2f}")
 
 
 def bulk_name(number):
