@@ -248,14 +248,31 @@ class Sync(Case):
         self.write("files/crt-list", "mine")
         self.assertIn("did not write this file", self.once().stderr)
 
-    def test_a_check_that_cannot_run_writes_nothing_and_refuses_nothing(self):
-        site, killed = self.system.site(), self.write("killed", "#!/bin/sh\nkill -9 $$\n")
-        killed.chmod(0o755)
-        for program, reason in [(self.dir / "missing", "No such file"), (killed, "SIGKILL")]:
-            self.assertRegex(self.once("--check", program).stderr, f"--check {program}: .*{reason}")
-            self.assertEqual([file.name for file in self.files.iterdir()], ["crt-list"])
-        self.assertEqual(self.once("--check", "true").returncode, 0)
-        self.assertTrue(self.is_listed(site))
+    def test_a_check_that_fails_delays_no_other_file_and_is_repeated(self):
+        first, second = sorted([self.system.site(), self.system.site("rsa")], key=lambda site: site.id)
+        self.assertRegex(self.once("--check", self.dir / "missing").stderr, "--check .*/missing: No such file")
+        self.assertEqual([file.name for file in self.files.iterdir()], ["crt-list"])
+        check = self.write("check", f"#!/bin/sh\ncase $1 in *{first.id}*) [ -e mended ] || kill -9 $$; esac\n")
+        check.chmod(0o755)
+        self.serve(self.command("--check", check, "--interval", "1"))
+        rig.wait_for("the other file", lambda: self.is_listed(second))
+        self.assertFalse(self.file(first).exists())
+        self.write("mended", "")
+        rig.wait_for("the next check", lambda: self.is_listed(first))
+
+    def test_a_renewal_keeps_haproxys_lines_and_its_undo_is_found_after_a_restart_of_sync(self):
+        self.start()
+        site = self.system.upload(wait=False)
+        self.until_served(site)
+        lines = f"show ssl crt-list -n {self.files}/crt-list"
+        before, renewed = self.ask(lines), self.system.renew(site)
+        rig.wait_for("the file", lambda: self.file(site).exists() and renewed.chain in self.file(site).read_text())
+        self.sync.__exit__()
+        # HAProxy would leak the memory of a deleted line.
+        self.assertEqual(re.findall(f".*{site.id}.*", self.ask(lines)), re.findall(f".*{site.id}.*", before))
+        self.system.operate("cert", "undo", rig.ZONE, site.id)
+        self.start_sync()
+        self.until_served(site)
 
     def test_a_scraper_sees_through_the_edge_node_that_haproxy_is_away(self):
         edge, ca, (admin, metrics) = self.system.remote, self.system.dir / "ca", rig.free_addresses(2)

@@ -29,7 +29,7 @@ use tokio::time::{Instant, sleep};
 use self::catalog::Entries;
 use self::check::Check;
 use self::directory::{Directory, LIST};
-use self::haproxy::{Haproxy, Process};
+use self::haproxy::{Haproxy, Process, Uploads};
 use self::hook::Hook;
 use self::source::Source;
 use super::connect::block_on;
@@ -97,6 +97,7 @@ struct Syncer {
     haproxy: Option<PathBuf>,
     /// The process that has all of `wanted`, except for these problems.
     applied: Option<(Process, Vec<String>)>,
+    uploads: Uploads,
     check: Option<Check>,
 }
 
@@ -106,8 +107,9 @@ pub fn run(options: Options, format: Format) -> Result<(), CliError> {
     let (haproxy, check) = (options.haproxy.clone(), options.check.clone().map(Check::new));
     let directory = Directory::open(&options.directory, haproxy.is_some() || check.is_some())?;
     block_on(async {
-        let source = Source::new(socket);
-        let syncer = Syncer { source, directory, wanted: None, is_published: false, haproxy, applied: None, check };
+        let (source, uploads) = (Source::new(socket), Uploads::default());
+        let syncer =
+            Syncer { source, directory, wanted: None, is_published: false, haproxy, applied: None, uploads, check };
         let hook = options.exec.clone().map(Hook::new);
         if options.once { syncer.once(hook, format).await } else { serve(syncer, hook, &options, format).await }
     })
@@ -165,6 +167,7 @@ impl Syncer {
         loop {
             if listed.elapsed() >= interval {
                 self.source.expire();
+                self.check.iter_mut().for_each(Check::forget);
                 listed = Instant::now();
             }
             let changes = self.directory.changes;
@@ -218,7 +221,7 @@ impl Syncer {
             Some((process, problems)) if haproxy.process.continues(process) => problems,
             _ => {
                 self.is_published = false;
-                haproxy.apply(&mut self.directory, entries).await?
+                haproxy.apply(&mut self.directory, entries, &mut self.uploads).await?
             }
         };
         self.applied = Some((haproxy.process, problems));

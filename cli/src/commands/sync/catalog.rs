@@ -30,7 +30,7 @@ pub struct Certificate {
 pub type Entries = BTreeMap<String, Vec<String>>;
 
 /// A line, without the path at its start. The last filter carries the hash of the file, so that HAProxy's own list
-/// shows which content it has loaded. It is a wildcard without a dot, which matches no name.
+/// shows which content it began with. It is a wildcard without a dot, which matches no name.
 pub fn line(filters: &str, digest: &str) -> String {
     format!("{filters} *{digest}")
 }

@@ -1,7 +1,7 @@
 //! The operator's program that decides whether a server can load a file.
 //!
-//! Invariant: a content is written only after the program has accepted it. A refused content is not checked again, so
-//! one customer's chains do not delay every later change. A run that is killed or hangs decides nothing.
+//! Invariant: a content is written only after the program has accepted it. A refused content is checked again only
+//! after [`Check::forget`], so one customer's chains do not delay every later change.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -15,8 +15,8 @@ use super::catalog::Entries;
 use super::directory::Directory;
 use crate::commands::error::CliError;
 
-/// Longest run for one file.
-const RUN_MAX: Duration = Duration::from_secs(30);
+/// Longest run for one file. Then the program is killed, which counts as a refusal.
+const RUN_MAX: Duration = Duration::from_secs(10);
 /// Pause between two looks at the program.
 const POLL: Duration = Duration::from_millis(2);
 
@@ -36,22 +36,27 @@ impl Check {
     /// Writes the waiting contents of these entries that the program accepts.
     pub async fn apply(&mut self, directory: &mut Directory, entries: &Entries) -> Result<(), CliError> {
         self.refused.retain(|name, (digest, _)| entries.contains_key(name) && directory.digest(name) == *digest);
-        for name in directory.waiting() {
-            if !entries.contains_key(&name) || self.refused.contains_key(&name) {
+        for name in entries.keys() {
+            if !directory.is_waiting(name) || self.refused.contains_key(name) {
                 continue;
             }
-            let (file, content) = (directory.path(&format!(".{name}.check.tmp")), directory.content(&name)?);
+            let (file, content) = (directory.path(&format!(".{name}.check.tmp")), directory.content(name)?);
             let ended = self.run(&file, &content).await;
             let _ = fs::remove_file(&file);
             match ended.map_err(|error| CliError::Failed(format!("--check {}: {error}", self.program.display())))? {
-                status if status.success() => directory.accept(&name)?,
+                status if status.success() => directory.accept(name)?,
                 status => {
                     let message = format!("{name}: --check refuses it ({status})");
-                    self.refused.insert(name.clone(), (directory.digest(&name), message));
+                    self.refused.insert(name.clone(), (directory.digest(name), message));
                 }
             }
         }
         Ok(())
+    }
+
+    /// Makes the next pass check the refused contents again: the reason may have been temporary.
+    pub fn forget(&mut self) {
+        self.refused.clear();
     }
 
     /// A message for each refused content.
@@ -66,12 +71,10 @@ impl Check {
         let deadline = Instant::now() + RUN_MAX;
         while Instant::now() < deadline {
             match child.try_wait()? {
-                Some(status) if status.code().is_some() => return Ok(status),
-                Some(status) => return Err(io::Error::other(status.to_string())),
+                Some(status) => return Ok(status),
                 None => sleep(POLL).await,
             }
         }
-        child.kill().and_then(|()| child.wait())?;
-        Err(io::Error::other(format!("killed after {} s", RUN_MAX.as_secs())))
+        child.kill().and_then(|()| child.wait())
     }
 }

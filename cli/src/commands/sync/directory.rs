@@ -117,9 +117,9 @@ impl Directory {
         self.offered.get(name).map(|text| digest(text)).or_else(written).unwrap_or_default()
     }
 
-    /// The files whose offered contents are not written yet.
-    pub fn waiting(&self) -> Vec<String> {
-        self.offered.keys().cloned().collect()
+    /// Is an offered content not written yet?
+    pub fn is_waiting(&self, name: &str) -> bool {
+        self.offered.contains_key(name)
     }
 
     /// Sets the wanted content of a certificate's file. Without a check, it is written at once.

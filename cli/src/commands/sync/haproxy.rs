@@ -1,9 +1,9 @@
 //! Brings a running HAProxy to the state of the directory, through its runtime API.
 //!
 //! Flow: read HAProxy's crt-list, upload the files that it lacks, add the missing lines, and only then delete the other
-//! lines and the unused certificates. So a name that moves is always served. HAProxy's own list is the only state: a
-//! run that was interrupted is simply repeated. Invariant: all commands of a run go to one process, since the numbers
-//! of lines mean something else after a reload.
+//! lines and the unused certificates. So a name that moves is always served. A renewal keeps its lines, because
+//! HAProxy leaks the memory of a deleted one (findings/). A run that was interrupted is simply repeated.
+//! Invariant: all commands of a run go to one process, since the numbers of lines mean something else after a reload.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
@@ -41,6 +41,13 @@ impl Process {
     pub fn continues(self, earlier: Self) -> bool {
         self.pid == earlier.pid && self.uptime_s >= earlier.uptime_s
     }
+}
+
+/// The digests of the contents that one process has got from us. Its lines still have those of the earlier contents.
+#[derive(Default)]
+pub struct Uploads {
+    process: Process,
+    digests: BTreeMap<String, String>,
 }
 
 /// The reason why a certificate is not loaded as wanted.
@@ -87,7 +94,14 @@ impl Haproxy {
 
     /// Makes HAProxy serve these entries, and writes the contents that it accepts. Returns a message for each
     /// certificate that it does not serve as wanted.
-    pub async fn apply(&mut self, directory: &mut Directory, entries: &Entries) -> Result<Vec<String>, CliError> {
+    pub async fn apply(
+        &mut self,
+        directory: &mut Directory,
+        entries: &Entries,
+        uploads: &mut Uploads,
+    ) -> Result<Vec<String>, CliError> {
+        let is_same = self.process.continues(std::mem::replace(&mut uploads.process, self.process));
+        uploads.digests.retain(|name, _| is_same && entries.contains_key(name));
         let list = directory.path(LIST).display().to_string();
         let prefix = list.strip_suffix(LIST).unwrap_or_default();
         let mut loaded = self.lines(&list, prefix).await?;
@@ -102,9 +116,19 @@ impl Haproxy {
             // The lines that remain in `loaded` are deleted below.
             let lines = loaded.entry(name.clone()).or_default();
             let served = async {
-                if lines.is_empty() || lines.iter().any(|(_, line)| digest_in(line) != Some(digest.as_str())) {
+                let is_current = match uploads.digests.get(name) {
+                    Some(uploaded) => *uploaded == digest,
+                    // If the file differs, an earlier process may have uploaded that content.
+                    None => {
+                        !directory.is_waiting(name) && lines.iter().all(|(_, line)| digest_in(line) == Some(&digest))
+                    }
+                };
+                if lines.is_empty() || !is_current {
                     let pem = directory.content(name).map_err(|error| Failure::Skipped(error.to_string()))?;
+                    // After a lost response, the content is unknown.
+                    uploads.digests.insert(name.clone(), String::new());
                     self.upload(&path, &pem, stored.contains(name)).await?;
+                    uploads.digests.insert(name.clone(), digest.clone());
                 }
                 self.add(&list, &path, filters, &digest, lines).await
             };
@@ -213,11 +237,13 @@ impl Haproxy {
         digest: &str,
         loaded: &mut Loaded,
     ) -> Result<(), Failure> {
-        for line in filters.iter().map(|filters| line(filters, digest)) {
-            if let Some(position) = loaded.iter().position(|(_, found)| *found == line) {
+        for filters in filters {
+            let is_same = |found: &str| *found == line(filters, digest_in(found).unwrap_or_default());
+            if let Some(position) = loaded.iter().position(|(_, found)| is_same(found)) {
                 loaded.remove(position);
                 continue;
             }
+            let line = line(filters, digest);
             let response = self.send(&format!("add ssl crt-list {list}"), &format!("{path} {line}")).await?;
             if !response.ends_with("Success!") {
                 return Err(refusal(&response));
