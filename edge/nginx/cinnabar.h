@@ -30,9 +30,11 @@ enum {
     /* Pause between attempts to connect while visitors wait, and while none does. */
     RETRY_BUSY_MS = 25,
     RETRY_IDLE_MS = 500,
-    /* A paused job is resumed this often without an event, and this often if nginx cannot watch its descriptor. */
+    /* A paused job is resumed this often without an event, and this often if nginx cannot watch its descriptor.
+     * While it has none, because the edge node is away, the pause grows up to the last value. */
     RESUME_MS = 1000,
     RESUME_UNWATCHED_MS = 10,
+    RESUME_AWAY_MS_MAX = 160,
     /* Pause between two errors about one edge node in the log. */
     LOG_PAUSE_MS = 1000,
     /* Notices are remembered by hash. A collision costs one lookup. */

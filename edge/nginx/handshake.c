@@ -20,6 +20,8 @@ typedef struct {
     ngx_event_handler_pt nginx_handler;
     /* Continues the handshake, when it is posted or as a timer. */
     ngx_event_t resume;
+    /* The last pause of a job without a descriptor. */
+    ngx_msec_t away_ms;
     lookup_t lookup;
     bool has_hello;
     /* From the first ClientHello, in lower case; empty if there is no valid name. */
@@ -182,20 +184,22 @@ static void stop_waiting(handshake_t *handshake) {
 
 static void wait_for_job(handshake_t *handshake, SSL *ssl) {
     OSSL_ASYNC_FD fd;
-    size_t count;
+    size_t count = 0;
+    SSL_get_all_async_fds(ssl, NULL, &count);
     ngx_log_t *log = handshake->visitor->log;
     /* Without a free connection, nginx would log an alert at each attempt. */
-    bool may_watch = ngx_cycle->free_connection_n > 0;
-    if (may_watch && SSL_get_all_async_fds(ssl, NULL, &count) && count == 1 &&
-        SSL_get_all_async_fds(ssl, &fd, &count) && (handshake->signer = ngx_get_connection(fd, log))) {
+    bool may_watch = count == 1 && ngx_cycle->free_connection_n > 0;
+    if (may_watch && SSL_get_all_async_fds(ssl, &fd, &count) && (handshake->signer = ngx_get_connection(fd, log))) {
         ngx_connection_t *signer = handshake->signer;
         signer->data = handshake;
         signer->read->log = signer->write->log = log;
         signer->read->handler = on_signer;
         if (ngx_add_event(signer->read, NGX_READ_EVENT, NGX_LEVEL_EVENT) != NGX_OK) stop_waiting(handshake);
     }
+    ngx_msec_t pause = handshake->signer ? RESUME_MS : RESUME_UNWATCHED_MS;
+    if (count == 0) pause = handshake->away_ms = ngx_min(handshake->away_ms + pause, RESUME_AWAY_MS_MAX);
     /* The timer also keeps an old worker alive after the visitor's own timer has expired. */
-    ngx_add_timer(&handshake->resume, handshake->signer ? RESUME_MS : RESUME_UNWATCHED_MS);
+    ngx_add_timer(&handshake->resume, pause);
 }
 
 /* nginx repeats a successful handshake, which has no effect, and continues as usual. Otherwise it closes. */
