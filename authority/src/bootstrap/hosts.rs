@@ -254,8 +254,11 @@ const ADD_UNITS: &str = "for unit in cinnabar-*.service; do
         install -m 0644 $unit /etc/systemd/system/\ndone\nsystemctl daemon-reload\n";
 const ADD_TMPFILES: &str = "mkdir -p /etc/tmpfiles.d\nprintf '%s\\n' ENTRIES >/etc/tmpfiles.d/cinnabar.conf
 systemd-tmpfiles --create /etc/tmpfiles.d/cinnabar.conf\n";
-const PASSPHRASE: &str = "[ -e 'CREDENTIAL' ] || systemd-ask-password 'Passphrase of the authority:' |
-    systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\n";
+// A pipe would hide a prompt that has timed out.
+const PASSPHRASE: &str = "if [ ! -e 'CREDENTIAL' ]; then
+    passphrase=$(systemd-ask-password 'Passphrase of the authority:') && [ -n \"$passphrase\" ] ||
+        { echo 'install: no passphrase was entered, so nothing was started; run it again' >&2; exit 1; }
+    printf '%s\\n' \"$passphrase\" | systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\nfi\n";
 
 /// Writes the directory for the machines: units, the CA of the authority's HTTPS, and a script that enrols a machine
 /// with its token.
@@ -290,6 +293,18 @@ mod tests {
     use std::process::Command;
 
     use super::*;
+
+    #[test]
+    fn a_prompt_without_an_answer_stores_no_passphrase() {
+        let directory = tempfile::tempdir().unwrap();
+        for (prompt, stored) in [("false", None), ("echo", None), ("echo ' a  *%s'", Some(" a  *%s\n"))] {
+            let script = PASSPHRASE.replace("systemd-ask-password", "ask").replace("systemd-creds", "creds");
+            let script = format!("ask() {{ {prompt}; }}; creds() {{ cat >$4; }}\n{script}");
+            let output = Command::new("sh").arg("-euc").arg(script).current_dir(directory.path()).output().unwrap();
+            assert_eq!(output.status.success(), stored.is_some(), "{prompt}");
+            assert_eq!(fs::read_to_string(directory.path().join("CREDENTIAL")).ok().as_deref(), stored);
+        }
+    }
 
     #[test]
     fn the_tree_is_removed_only_after_a_successful_copy() {
