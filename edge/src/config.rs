@@ -224,6 +224,12 @@ impl EdgeConfig {
         if !is_address(&advertised) || (self.signer.advertise.is_none() && self.signer.listen.ip().is_unspecified()) {
             return invalid("signer.advertise", "must be host:port under which peers reach this machine");
         }
+        if self.signer.listen.ip() == std::net::Ipv4Addr::UNSPECIFIED && advertised.starts_with('[') {
+            return invalid(
+                "signer.listen",
+                "accepts only IPv4, but peers get an IPv6 address: write [::] as its host",
+            );
+        }
         self.keyless.files()?;
         if !is_address(&self.authority.address) {
             return invalid("authority.address", "must be host:port");

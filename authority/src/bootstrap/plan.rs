@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -321,7 +321,9 @@ impl Plan {
 
     /// The address and port on which a host listens.
     pub fn listen(&self, host: &Host, port: Port) -> SocketAddr {
-        (host.listen.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), self.port(host, port)).into()
+        let is_ipv6 = host.address.get_ref().parse::<Ipv6Addr>().is_ok();
+        let any = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
+        (host.listen.unwrap_or(any), self.port(host, port)).into()
     }
 
     /// `host:port` by which others reach it.
@@ -437,6 +439,15 @@ mod tests {
         let plan = Plan::parse(&whole).map_err(|Fault(_, problem)| problem).unwrap();
         assert_eq!(plan.inventory().data_center[0].upstreams, ["relay-fra.example.com:7450"]);
         assert_eq!(plan.authority.files(Path::new("a/plan.toml")).unwrap().0, Path::new("a/keys.pem"));
+    }
+
+    #[test]
+    fn a_host_listens_in_the_family_of_its_address() {
+        let plan = Plan::parse(&EXAMPLE.replace("core-2.example.com", "2001:db8::2"));
+        let plan = plan.map_err(|Fault(_, problem)| problem).unwrap();
+        let listen: Vec<_> =
+            plan.with(HostRole::Voter).map(|host| plan.listen(host, Port::Voter).to_string()).collect();
+        assert_eq!(listen, ["0.0.0.0:7410", "[::]:7410", "0.0.0.0:7410"]);
     }
 
     #[test]

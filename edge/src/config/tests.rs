@@ -51,6 +51,10 @@ fn an_invalid_config_is_refused_and_the_field_named() {
     assert_eq!(problem(inside), "machine.sealing_key");
     assert_eq!(problem(|conf| conf.machine.insecure_machine_key = true), "machine.insecure_machine_key");
     assert_eq!(problem(|conf| conf.signer.listen = "0.0.0.0:1".parse().unwrap()), "signer.advertise");
+    let unreachable = |conf: &mut EdgeConfig| {
+        (conf.signer.listen, conf.signer.advertise) = ("0.0.0.0:1".parse().unwrap(), Some("[::1]:1".to_owned()));
+    };
+    assert_eq!(problem(unreachable), "signer.listen");
     assert_eq!(problem(|conf| conf.signer.advertise = Some("host".to_owned())), "signer.advertise");
     assert_eq!(problem(|conf| conf.authority.address = "host:0".to_owned()), "authority.address");
     assert_eq!(problem(|conf| conf.local.secret_uids = vec![1; UIDS_MAX + 1]), "local.secret_uids");

@@ -98,7 +98,7 @@ impl NewMachine {
     fn edge(&self, answer: Option<&Enrolled>) -> Result<(EdgeConfig, String), CliError> {
         let mut keys = Keys::of(self.set.iter().filter(|(key, _)| !key.starts_with(TERMINATOR)).cloned());
         keys.add("replica.cluster", self.cluster.as_str());
-        let listen = keys.add("replica.listen", "0.0.0.0:7600");
+        let listen = keys.add("replica.listen", self.any(7600, None));
         self.advertise(&mut keys, "replica.advertise", &listen);
         let data = keys.add("replica.data_dir", DATA_DIR);
         keys.add("replica.admin_listen", "127.0.0.1:7602");
@@ -109,8 +109,9 @@ impl NewMachine {
         for (key, name) in [("ca", "ca.pem"), ("cert", "tls.crt"), ("key", "tls.key")] {
             keys.add(&format!("replica.tls.{key}"), format!("{data}/{name}"));
         }
-        let listen = keys.add("signer.listen", "0.0.0.0:7601");
-        match network.and_then(|network| network.address.as_deref()) {
+        let address = network.and_then(|network| network.address.as_deref());
+        let listen = keys.add("signer.listen", self.any(7601, address));
+        match address {
             Some(address) => drop(keys.add("signer.advertise", address)),
             None => self.advertise(&mut keys, "signer.advertise", &listen),
         }
@@ -141,11 +142,17 @@ impl NewMachine {
         let own =
             self.set.iter().filter_map(|(key, value)| Some((key.strip_prefix(TERMINATOR)?.to_owned(), value.clone())));
         let mut keys = Keys::of(own);
-        keys.add("listen", "0.0.0.0:443");
+        keys.add("listen", self.any(443, None));
         keys.add("edge_socket", edge.local.socket.display().to_string());
         keys.add("upstream", "127.0.0.1:8080");
         keys.add("admin_listen", "127.0.0.1:7471");
         keys.read()
+    }
+
+    /// The wildcard address that includes this machine's own and the `advertised` one. `[::]` also accepts IPv4.
+    fn any(&self, port: u16, advertised: Option<&str>) -> String {
+        let is_ipv6 = self.own.is_ipv6() || advertised.is_some_and(|address| address.starts_with('['));
+        format!("{}:{port}", if is_ipv6 { "[::]" } else { "0.0.0.0" })
     }
 
     /// Adds the address at which others reach a port, if the listening address does not determine it.
@@ -281,6 +288,17 @@ mod tests {
         assert_eq!(terminator.upstream.unwrap().to_string(), "site:80");
         assert_eq!(terminator.edge_socket, loaded.local.socket);
         assert!(!fs::read_to_string(&edge).unwrap().contains("log_keep_bytes"), "only what is not the default");
+    }
+
+    #[test]
+    fn a_machine_listens_on_the_ipv6_address_that_it_advertises() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut new = new_machine(directory.path(), &[]);
+        new.own = "2001:db8::7".parse().unwrap();
+        let conf = new.write(None).unwrap();
+        assert_eq!(conf.address(), "[2001:db8::7]:7601");
+        assert!(conf.signer.listen.is_ipv6() && conf.replica.listen.is_ipv6());
+        assert!(new.terminator(&conf).unwrap().1.contains("[::]:443"));
     }
 
     #[test]
