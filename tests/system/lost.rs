@@ -34,7 +34,8 @@ fn a_voter_without_its_log_does_not_start_and_comes_back_under_a_new_id() {
     fs::remove_dir_all(&data).unwrap();
     cluster.start(&lost);
     let address = cluster.node(&lost).advertise.to_string();
-    cluster.operate(&leader, ["cluster", "add-voter", &address]).unwrap();
+    // The empty voter is the first server in the list.
+    cluster.operate(&leader, ["cluster", "add-voter", &address, "--server", &address]).unwrap();
     cluster.await_answer(&lost, "/readyz", 200);
     cluster.await_same();
     assert!(cluster.status(&lost).unwrap()["node_id"].as_u64() > Some(5));

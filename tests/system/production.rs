@@ -184,6 +184,9 @@ fn one_plan_makes_a_system_that_serves_a_site() {
         let nodes = status["nodes"].as_array()?;
         (nodes.len() == 4 && nodes.iter().all(|node| node["health"] == "ok")).then_some(())
     });
+    // A server of the context keeps its credentials; another one does not get them.
+    operator.run(&["status", "--server", init.last().unwrap()]).unwrap();
+    assert!(operator.run(&["status", "--server", "127.0.0.1:1"]).unwrap_err().stderr.contains("--ca is missing"));
     let socket = fs::metadata(directory.join("core-3/run/cinnabar-replica/redis.sock")).unwrap();
     assert_eq!(socket.permissions().mode() & 0o777, 0o666);
     let keys = directory.join("core-1/state/authority").display().to_string();

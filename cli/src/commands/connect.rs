@@ -50,8 +50,7 @@ impl Connect {
     pub fn filled(mut self, names_voters: bool) -> Result<Self, CliError> {
         let is_elsewhere = !self.server.is_empty() || self.socket.is_some();
         let mut fields = match &self.context {
-            // Another system's than the current context's.
-            None if is_elsewhere => context::environment(),
+            None if is_elsewhere => self.source_of_servers(),
             name => context::source(name.as_deref(), &["server", "cert"])?,
         };
         if let Some(server) = fields.remove("server").filter(|_| !is_elsewhere && !names_voters) {
@@ -62,6 +61,15 @@ impl Connect {
         }
         self.authority = fields.remove("authority");
         Ok(self)
+    }
+
+    /// The usual source if it knows one of the nodes named. Otherwise they may belong to another system.
+    fn source_of_servers(&self) -> context::Fields {
+        let knows = |fields: &context::Fields| {
+            let mut known = fields.get("server").into_iter().flat_map(|servers| servers.split(','));
+            known.any(|known| self.server.iter().any(|named| named == known))
+        };
+        context::source(None, &["server", "cert"]).ok().filter(knows).unwrap_or_else(context::environment)
     }
 
     /// The authority of the same system, asked with the same certificate: the one at `address`, else the one that the
@@ -118,10 +126,20 @@ impl Connect {
     }
 
     /// A connection to the first of the nodes named that answers and has one of these roles; never the socket, which
-    /// has reads only.
+    /// has reads only. A node without a store is used only if no other one answers.
     pub async fn channel(&self, roles: &'static [Role]) -> Result<Channel, CliError> {
         let client = self.client_over_tls(roles)?;
-        client.status().await?;
+        if client.status().await?.store_id.is_empty() {
+            for skipped in 1..self.server.len() {
+                let addresses = self.server[skipped..].to_vec();
+                let other = self.client_of(Target::Tcp { addresses, tls: self.tls()?, roles })?;
+                match other.status().await {
+                    Ok(status) if status.store_id.is_empty() => {}
+                    Ok(_) => return Ok(other.current_channel()),
+                    Err(_) => break,
+                }
+            }
+        }
         Ok(client.current_channel())
     }
 
