@@ -1,7 +1,8 @@
 //! The authority's process, from its configuration to its exit: the only module that uses all parts.
 //!
-//! Order of a start: memory protection, configuration, identity, secrets, ports, the store, missing records of the
-//! store, servers. Order of an end: report not ready, accept nothing new, finish what is in progress, wipe the secrets.
+//! Order of a start: memory protection, configuration, identity, secrets, ports, renewals of certificates, the store,
+//! its missing records, servers. Order of an end: report not ready, accept nothing new, finish what is in progress,
+//! wipe the secrets.
 
 pub mod gauges;
 
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use axum::Router;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
@@ -73,7 +75,7 @@ use crate::server::connections::Connections;
 use crate::server::https::{self, Https, HttpsFiles};
 use crate::server::machine_service::MachineService;
 use crate::server::renewal::Renewals;
-use crate::server::{self, Administration, Api};
+use crate::server::{self, Administration, Api, startup};
 use crate::watch::Watch;
 use crate::watch::webhook::Webhook;
 
@@ -138,7 +140,7 @@ pub async fn serve(
     let renewals = Renewals::new(ca.clone(), tls.clone(), local.audit.clone(), env.clone());
     // Before the store is contacted, since voters refuse an expired certificate.
     until_shutdown(&shutdown, renewals.clone().keep_own());
-    let ports = Ports::bind(&conf, &env)?;
+    let ports = Ports::bind(&conf, &env, &tls, &renewals, &guard, &shutdown)?;
     let https = ports.customers.as_ref().map(|(_, https)| https.clone());
     if let Some(https) = https.clone() {
         shutdown.spawn(https.watch(shutdown.clone()));
@@ -196,7 +198,7 @@ fn open_local(conf: &AuthorityConfig, env: &Env) -> Result<Local, ProcessError> 
 }
 
 /// Serves probes and metrics: to this machine, and to scrapers on other machines.
-fn serve_pages(conf: &AuthorityConfig, env: &Env, tls: &Arc<Tls>, pages: axum::Router) -> Result<(), ProcessError> {
+fn serve_pages(conf: &AuthorityConfig, env: &Env, tls: &Arc<Tls>, pages: Router) -> Result<(), ProcessError> {
     if let Some(address) = conf.admin_listen {
         let admin = Admin::bind(address, &*env.net).map_err(config)?;
         tokio::spawn(admin.serve(pages.clone()));
@@ -312,14 +314,22 @@ fn assemble(
 
 /// The ports, bound before anything else can fail, the webhook and the ACME CA.
 struct Ports {
-    operators: BoxListener,
+    /// Takes the router of the members' port, which so far serves only renewals.
+    members: watch::Sender<Option<Router>>,
     customers: Option<(BoxListener, Arc<Https>)>,
     webhook: Option<Webhook>,
     acme: Option<acme::Ca>,
 }
 
 impl Ports {
-    fn bind(conf: &AuthorityConfig, env: &Env) -> Result<Self, ProcessError> {
+    fn bind(
+        conf: &AuthorityConfig,
+        env: &Env,
+        tls: &Arc<Tls>,
+        renewals: &Renewals,
+        store: &StoreGuard,
+        shutdown: &Shutdown,
+    ) -> Result<Self, ProcessError> {
         let webhook = conf.webhook.clone().map(|webhook| Webhook::load(webhook, conf.cluster.clone(), env.clone()));
         let webhook = webhook.transpose().map_err(config)?;
         let acme = conf.acme.clone().map(|acme| acme::Ca::load(acme, env)).transpose().map_err(config)?;
@@ -330,8 +340,26 @@ impl Ports {
             let tls = Https::load(files, env.clock.clone()).map_err(config)?;
             Ok::<_, ProcessError>((bound("customers.listen", customers.listen)?, tls))
         });
-        Ok(Self { operators: bound("listen", conf.listen)?, customers: customers.transpose()?, webhook, acme })
+        let (listener, customers) = (bound("listen", conf.listen)?, customers.transpose()?);
+        let (members, started) = watch::channel(None);
+        let renewals = with_grpc(Router::new(), Routes::new(renewals.early(store.revoked()).server()));
+        let router = startup::router(renewals, started, tls.clone(), shutdown.clone());
+        // The inventory may grow while this process runs.
+        let limits = machines_port(MACHINES_MAX, conf.handshakes_per_source);
+        let acceptor = Acceptor::for_authority(listener, tls.clone(), limits);
+        let life = Duration::from_secs(MEMBER_CONNECTION_LIFE_S_MAX);
+        shutdown.spawn(https::serve_members(acceptor, router, life, shutdown.clone()));
+        Ok(Self { members, customers, webhook, acme })
     }
+}
+
+/// Adds the gRPC services, behind their table of roles.
+fn with_grpc(router: Router, grpc: Routes) -> Router {
+    let calls = ServiceBuilder::new().layer(guard()).service(grpc);
+    let calls =
+        MapRequest::new(calls, |request| server::browser::without_identity(request).map(tonic::body::Body::new));
+    let router = router.route_service("/cinnabar.authority.v1.Machine/{call}", calls.clone());
+    router.route_service("/cinnabar.authority.v1.Renewal/{call}", calls)
 }
 
 /// Serves machines and operators on one port, customers on the other.
@@ -388,16 +416,7 @@ fn serve_callers(
         shutdown.spawn(https::serve_customers(listener, tls, room, router.clone(), shutdown.clone()));
     }
     let grpc = Routes::new(MachineService::server(machines)).add_service(renewals.server());
-    let calls = ServiceBuilder::new().layer(guard()).service(grpc);
-    let calls =
-        MapRequest::new(calls, |request| server::browser::without_identity(request).map(tonic::body::Body::new));
-    let router = router.route_service("/cinnabar.authority.v1.Machine/{call}", calls.clone());
-    let router = router.route_service("/cinnabar.authority.v1.Renewal/{call}", calls);
-    // The inventory may grow while this process runs.
-    let limits = machines_port(MACHINES_MAX, app.conf.handshakes_per_source);
-    let acceptor = Acceptor::for_authority(ports.operators, app.tls.clone(), limits);
-    let life = Duration::from_secs(MEMBER_CONNECTION_LIFE_S_MAX);
-    shutdown.spawn(https::serve_members(acceptor, router, life, shutdown.clone()));
+    ports.members.send_replace(Some(with_grpc(router, grpc)));
     Ok(())
 }
 

@@ -34,6 +34,7 @@ mod rotation;
 pub mod routes;
 mod secrets;
 mod sessions;
+pub mod startup;
 #[cfg(test)]
 mod tests;
 mod watch;

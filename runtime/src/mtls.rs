@@ -494,8 +494,8 @@ impl Loaded {
         let path = files.cert.clone();
         let mend = match self.identity.role {
             Role::Edge => format!(
-                "enrol this machine again: make a token with `cinnabar machine token {}`, then run `cinnabar edge enrol \
-                 --again` here",
+                "if the authority does not renew it, which it can for 30 days, make a token with `cinnabar machine \
+                 token {}`, then run `cinnabar edge enrol --again` here",
                 self.identity.name
             ),
             Role::Authority => "the authority renews it by itself within ten minutes, or logs why it cannot".to_owned(),

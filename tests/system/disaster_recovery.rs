@@ -202,7 +202,7 @@ fn expired_certificate(desk: &mut Workstation) {
     follows(desk, "voter3", "expiry");
 }
 
-/// An edge node was off for as long: it serves its visitors, and is enrolled again while it runs.
+/// An edge node was off for more than 37 days: it serves its visitors, and is enrolled again while it runs.
 fn expired_machine(desk: &mut Workstation) {
     let (ca, env) = (authority_of(desk), Env::system());
     let identity = Identity { cluster: ca.cluster().clone(), role: Role::Edge, name: "fra-1".parse().unwrap() };
@@ -211,7 +211,7 @@ fn expired_machine(desk: &mut Workstation) {
     let key = sealing.open(TLS_PURPOSE, ca.cluster(), &fs::read(key).unwrap()).unwrap();
     let request = NewKey::request_again(std::str::from_utf8(key.expose()).unwrap()).unwrap();
     let request = CertificateRequest::from_bytes(&request).unwrap();
-    let ended = Validity::days(7, env.clock.unix_ms() - 10 * DAY_MS);
+    let ended = Validity::days(7, env.clock.unix_ms() - 40 * DAY_MS);
     desk.fixture.edge_mut("fra").stop_node();
     fs::write(&certificate, ca.issue_for(&request, &identity, &[], ended, &*env.rng).unwrap()).unwrap();
     desk.fixture.edge_mut("fra").launch_node();

@@ -53,7 +53,7 @@ use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::Reports;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
-use crate::limits::ISSUED_AT_ONCE;
+use crate::limits::{ISSUED_AT_ONCE, RENEWED_AFTER_END};
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::{Plan, Publisher};
 use crate::records::record_index::RecordIndex;
@@ -251,9 +251,9 @@ impl Machines {
     ///
     /// # Errors
     /// `certificate-request`, also for a key that is not the caller's; `machine-unknown`, `machine-revoked`,
-    /// `forbidden`, `rate-limited`, `unavailable`; `unauthenticated` once the certificate has expired.
+    /// `forbidden`, `rate-limited`, `unavailable`; `unauthenticated` 30 days after the certificate has expired.
     pub async fn renew(&self, caller: &MachineCaller, request: &[u8]) -> Result<Certificate, Problem> {
-        self.check_time(caller)?;
+        self.check_time(caller, RENEWED_AFTER_END.as_secs())?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
         let check = |record_index: &RecordIndex| {
@@ -287,11 +287,11 @@ impl Machines {
         Ok(certificate)
     }
 
-    /// Refuses an expired certificate: a connection stays open after its certificate has expired. Also refuses every
-    /// machine while the store is not confirmed as the authority's.
-    fn check_time(&self, caller: &MachineCaller) -> Result<(), Problem> {
+    /// Refuses a certificate that expired more than `grace_s` ago: a connection stays open after its certificate has
+    /// expired. Also refuses every machine while the store is not confirmed as the authority's.
+    fn check_time(&self, caller: &MachineCaller, grace_s: u64) -> Result<(), Problem> {
         self.deps.publisher.guard().check()?;
-        if i64::try_from(self.now_ms() / 1000).is_ok_and(|now_s| now_s <= caller.not_after_s) {
+        if i64::try_from((self.now_ms() / 1000).saturating_sub(grace_s)).is_ok_and(|at_s| at_s <= caller.not_after_s) {
             return Ok(());
         }
         let detail = format!("The certificate of machine {} has expired.", caller.id);
@@ -312,7 +312,7 @@ impl Machines {
     /// `machine-unknown`, `machine-revoked`, `forbidden`, `rotation-needed`, `sealed`, `rate-limited`, `conflict`,
     /// `unavailable`; `unauthenticated` once the certificate has expired.
     pub async fn keys(&self, caller: &MachineCaller) -> Result<Vec<MachineKey>, Problem> {
-        self.check_time(caller)?;
+        self.check_time(caller, 0)?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
         World { cluster: self.cluster(), record_index: &self.record_index(), inventory: &inventory }
@@ -384,7 +384,7 @@ impl Machines {
     /// enrolment, and for another host's address: the rest of that report is accepted. `unauthenticated` once the
     /// certificate has expired.
     pub async fn report(&self, caller: &MachineCaller, report: Report) -> Result<(), Problem> {
-        self.check_time(caller)?;
+        self.check_time(caller, 0)?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
         let read = |record_index: &RecordIndex| {

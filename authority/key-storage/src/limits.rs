@@ -1,6 +1,6 @@
 //! Limits that both processes of the authority know. Each name contains its unit.
 
-use std::time::Duration;
+pub use cinnabar_runtime::pki::RENEWED_AFTER_END;
 
 /// Open connections to the issuer's process.
 pub const ISSUER_CONNECTIONS_MAX: usize = 64;
@@ -12,8 +12,6 @@ pub const ISSUER_CALLS_MAX: usize = 14;
 const _: () = assert!(2 * (ISSUER_CALLS_MAX + 1) < ISSUER_CONNECTIONS_PER_USER_MAX);
 /// Validity of a machine's certificate, in days; it is renewed daily.
 pub const CERTIFICATE_DAYS: u32 = 7;
-/// Longest time after its expiry for which an operator can still renew a certificate.
-pub const RENEWED_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Newest lines of the audit log that a call returns.
 pub const AUDIT_LINES_MAX: usize = 200;
 /// Largest part of the audit log that is read for them, in bytes.

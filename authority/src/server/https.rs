@@ -17,6 +17,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use axum::body::Body;
 use axum::extract::Request;
+use axum::routing::any_service;
 use axum::{Extension, Router};
 use cinnabar_runtime::accept::next_connection;
 use cinnabar_runtime::env::{BoxIo, BoxListener};
@@ -40,6 +41,7 @@ use tower::ServiceExt;
 use super::connections::{Authentication, ConnectionSlot, Connections};
 use super::machine_service::status;
 use super::metrics::{OpenConnection, count_handshake};
+use super::startup::RENEW_CERTIFICATE;
 use crate::digest::sha256;
 use crate::limits::{
     CONNECTION_END_S_MAX, CONNECTION_LIFE_S_MAX, HEADER_BYTES_MAX, HEADER_TIMEOUT_S, SILENT_END_S_MAX, STREAMS_MAX,
@@ -48,6 +50,9 @@ use crate::machines::issue::revoked;
 
 /// Maximum duration of a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for which a connection with an expired certificate takes requests, and after which it is closed.
+const EXPIRED_LIFE: Duration = Duration::from_secs(2);
+const EXPIRED_END: Duration = Duration::from_secs(30);
 /// Time for which a connection of a revoked machine takes requests. It is closed after twice this time.
 const REVOKED_LIFE: Duration = Duration::from_secs(2);
 /// Idle time after which an HTTP/2 peer gets a ping, and the longest wait for its answer.
@@ -293,6 +298,11 @@ pub async fn serve_members(
         if stream.is_revoked_machine() {
             let refused = serve(stream, peer, Router::new().fallback(refuse), true, (None, REVOKED_LIFE), ends);
             shutdown.spawn(async move { drop(timeout(2 * REVOKED_LIFE, refused).await) });
+        } else if stream.is_expired() {
+            let renewals = Router::new().route(RENEW_CERTIFICATE, any_service(router.clone()));
+            let renewals = renewals.route("/cinnabar.authority.v1.Machine/Renew", any_service(router));
+            let served = serve(stream, peer, renewals.fallback(expired), true, (None, EXPIRED_LIFE), ends);
+            shutdown.spawn(async move { drop(timeout(EXPIRED_END, served).await) });
         } else {
             shutdown.spawn(async move { serve(stream, peer, router, true, (None, life), ends).await });
         }
@@ -303,6 +313,11 @@ pub async fn serve_members(
 async fn refuse(Extension(peer): Extension<PeerInfo>) -> axum::response::Response {
     let name = peer.identity.as_ref().map_or("", |identity| identity.name.as_str());
     status(&revoked(name)).into_http::<Body>()
+}
+
+/// Answers every request but a renewal, if the caller's certificate has expired.
+async fn expired() -> axum::response::Response {
+    tonic::Status::unauthenticated("The certificate has expired: it can only be renewed.").into_http::<Body>()
 }
 
 /// Serves one connection. After `life` it takes no new requests. Customers' connections have a place, which they can

@@ -2,10 +2,9 @@
 //!
 //! Flow: `Renewals::renew` takes the certificate of the connection, or one that an operator sends, and issues a new one
 //! for the same identity, names and key. [`Renewals::keep_own`] renews the certificate of this process, without a
-//! request. Invariant: the caller proves that it has the key, and its own certificate is valid. A revoked certificate
-//! is never renewed, an expired one only if an operator requests it. An operator's certificate that was issued for a
-//! short time can only be renewed by another operator. The line in the audit log is written before the certificate is
-//! sent.
+//! request. Invariant: the caller proves that it has the key. A revoked certificate is never renewed, an expired one
+//! only if a node or a valid operator requests it. An operator's certificate that was issued for a short time can only
+//! be renewed by another operator. The line in the audit log is written before the certificate is sent.
 
 #[cfg(test)]
 mod tests;
@@ -16,14 +15,15 @@ use std::time::Duration;
 
 use cinnabar_runtime::mtls::certificate_validity_s;
 use cinnabar_runtime::mtls::renewal::RenewalError;
-use cinnabar_runtime::pki::{RENEWED_DAYS, REQUEST_BYTES_MAX};
+use cinnabar_runtime::pki::{RENEWED_DAYS, RENEWING_ROLES, REQUEST_BYTES_MAX, is_issued_by};
 use cinnabar_runtime::proto::renewal_server::{Renewal, RenewalServer};
 use cinnabar_runtime::proto::{RenewCertificateRequest, RenewCertificateResponse, TrustRequest, TrustResponse};
 use cinnabar_runtime::threads::blocking;
-use cinnabar_runtime::{Env, Identity, PeerInfo, Role, Tls, VerifyError};
+use cinnabar_runtime::{Env, Identity, PeerInfo, Revocation, Revocations, Role, Tls, VerifyError};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
+use x509_parser::pem::parse_x509_pem;
 
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
@@ -33,6 +33,7 @@ use crate::problem::{Code, Problem};
 use crate::rotation::cluster_ca::ClusterCa;
 use crate::server::access::{RENEWERS, REPORTERS};
 use crate::server::machine_service::status;
+use crate::server::startup::starting;
 
 /// Largest accepted message in bytes: a request and a certificate, with room.
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
@@ -49,6 +50,9 @@ pub struct Renewals {
     env: Env,
     /// Identities that requested a renewal within the last [`RENEWAL_INTERVAL`].
     lately: Mutex<HashMap<Identity, Instant>>,
+    /// Only for the time before the store is read: the revocations that the last process knew. Those of `tls` stay
+    /// empty until then, or a voter whose revocation was removed meanwhile could never report that.
+    remembered: Option<Arc<Revocations>>,
     /// Receives the processes' reports about the CAs that they trust; set once callers are served.
     pub cluster_ca: OnceLock<Arc<ClusterCa>>,
 }
@@ -56,7 +60,25 @@ pub struct Renewals {
 impl Renewals {
     /// Issues certificates with this CA, to the callers that `tls` trusts.
     pub fn new(ca: Arc<Certifier>, tls: Arc<Tls>, audit: Arc<Audit>, env: Env) -> Arc<Self> {
-        Arc::new(Self { ca, tls, audit, env, lately: Mutex::default(), cluster_ca: OnceLock::new() })
+        Arc::new(Self { ca, tls, audit, env, lately: Mutex::default(), remembered: None, cluster_ca: OnceLock::new() })
+    }
+
+    /// The renewals for the time before the store is read: only those that the store needs to run again.
+    pub fn early(&self, revoked: Vec<Revocation>) -> Arc<Self> {
+        let remembered = Arc::<Revocations>::default();
+        remembered.replace(revoked);
+        let (ca, tls, audit, env) = (self.ca.clone(), self.tls.clone(), self.audit.clone(), self.env.clone());
+        let (lately, remembered, cluster_ca) = (Mutex::default(), Some(remembered), OnceLock::new());
+        Arc::new(Self { ca, tls, audit, env, lately, remembered, cluster_ca })
+    }
+
+    /// Without the store, a revocation or the end of a CA's replacement may be unknown. A voter's new certificate keeps
+    /// its issue time, so the revocation still covers it. A certificate of the previous CA must wait.
+    fn check_early(&self, identity: &Identity, old: &[u8]) -> Result<(), Problem> {
+        let Some(remembered) = &self.remembered else { return Ok(()) };
+        let ca = parse_x509_pem(self.ca.ca_pem().as_bytes()).map(|(_, pem)| pem.contents).unwrap_or_default();
+        let may_renew = identity.role == Role::Voter && is_issued_by(old, &ca);
+        if may_renew && remembered.check(identity, old).is_ok() { Ok(()) } else { Err(starting()) }
     }
 
     /// The service with its limits; put [`crate::server::access::guard`] before it.
@@ -79,13 +101,14 @@ impl Renewals {
         let identity = self.tls.identify(old, checked_s * 1000).map_err(|fault| refused(&fault))?;
         if identity.role == Role::Edge {
             let detail = "The certificate is an edge machine's, which renews it by itself.";
-            return Err(Problem::new(Code::Forbidden, detail).hint("Once it has expired, enrol the machine again."));
+            return Err(Problem::new(Code::Forbidden, detail).hint("If it cannot, enrol the machine again."));
         }
         // A renewed certificate keeps its start, so it never counts as short.
         if identity.role == Role::Operator && identity == *by && last_s - first_s < u64::from(RENEWED_DAYS) * DAY_S {
             let detail = format!("The certificate of {identity} was issued for less than {RENEWED_DAYS} days.");
             return Err(Problem::new(Code::Forbidden, detail).hint("Have another operator renew it."));
         }
+        self.check_early(&identity, old)?;
         if let Some(cluster_ca) = self.cluster_ca.get() {
             cluster_ca.check_issuer()?;
         }
@@ -166,11 +189,12 @@ impl Renewal for Renewals {
         let caller = peer.require(RENEWERS).map_err(denied)?;
         let RenewCertificateRequest { certificate_request, certificate } = request.into_inner();
         let own = peer.certificate.as_deref().unwrap_or_default();
-        // A connection stays open when the certificate that opened it expires.
-        self.tls.identify(own, self.env.clock.unix_ms()).map_err(|fault| status(&refused(&fault)))?;
         let renewed = if certificate.is_empty() || certificate == own {
-            self.renew(caller, own, &certificate_request, Duration::ZERO).await
+            let grace = if RENEWING_ROLES.contains(&caller.role) { RENEWED_AFTER_END } else { Duration::ZERO };
+            self.renew(caller, own, &certificate_request, grace).await
         } else {
+            // A connection stays open when the certificate that opened it expires.
+            self.tls.identify(own, self.env.clock.unix_ms()).map_err(|fault| status(&refused(&fault)))?;
             peer.require(&[Role::Operator])
                 .map_err(|_| Status::permission_denied("only an operator may renew another's certificate"))?;
             self.renew(caller, &certificate, &certificate_request, RENEWED_AFTER_END).await

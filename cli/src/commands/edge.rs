@@ -73,7 +73,7 @@ struct Enrol {
     /// authority's answer; also create the directories that they name.
     #[arg(long, conflicts_with = "again")]
     init: bool,
-    /// Replace the files of an earlier enrolment of this machine, because its certificate expired or was revoked, or
+    /// Replace the files of an earlier enrolment of this machine, because its certificate cannot be renewed, or
     /// its key was copied. The edge node may run meanwhile. Its attribute keys stay valid: revoke a stolen machine.
     #[arg(long)]
     again: bool,

@@ -92,7 +92,7 @@ pub enum Cluster {
         /// Revoke even if this locks out the caller or costs the quorum.
         #[arg(long)]
         force: bool,
-        /// Remove the revocation instead. Certificates that have not expired are valid again.
+        /// Remove the revocation instead. Its certificates are valid again, and can be renewed.
         #[arg(long)]
         forget: bool,
     },

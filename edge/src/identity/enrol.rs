@@ -2,7 +2,7 @@
 //!
 //! Flow: [`Enrolment::begin`] reads the token and creates the key and the request on this machine; the caller posts
 //! [`Enrolment::request`] to `/v1/enrol`; [`Enrolment::finish`] compares the answer with the token's pins
-//! and writes the files. A machine enrols again if its certificate has expired or was revoked, or if its key was
+//! and writes the files. A machine enrols again if its certificate cannot be renewed any more, or if its key was
 //! copied. This replaces the files, and works while its edge node runs. Invariant: the private key never leaves this
 //! machine. An answer is accepted only if it comes from the CA that the token names, for this machine and this key.
 

@@ -29,7 +29,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::io::{OpenConnection, RevocableIo, TlsIo};
 use super::rejection;
-use super::verify::{VerifyError, peer_of};
+use super::verify::{VerifyError, certificate_validity_s, peer_of};
 use super::{ALPN, HANDSHAKE_TIMEOUT, Port, Tls, metrics as names};
 use crate::accept::{ACCEPT_PAUSE, is_of_the_peer};
 use crate::admission::{Admission, Permit, Source};
@@ -51,6 +51,8 @@ pub const CORE_CONNECTIONS_MAX: usize = 512;
 pub const CONNECTIONS_PER_IDENTITY_MAX: usize = 64;
 /// Open connections of revoked machines at the authority's port, in addition to all others.
 const REVOKED_CONNECTIONS: MemberLimits = MemberLimits { others_max: 256, core_max: 1, per_caller_max: 4 };
+/// The same for expired certificates: a thief with an old one must not take the slots of its rightful owner.
+const EXPIRED_CONNECTIONS: MemberLimits = MemberLimits { others_max: 256, core_max: 64, per_caller_max: 4 };
 /// First bytes of every HTTP/2 connection (RFC 9113 section 3.4).
 pub(super) const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// Finished connections that wait to be polled.
@@ -132,8 +134,8 @@ impl Acceptor {
         Self::start(listener, tls, Port::Members, true, limits)
     }
 
-    /// The same for the authority, which provisioners call, too. It also yields connections of revoked machines: see
-    /// [`TlsIo::is_revoked_machine`].
+    /// The same for the authority, which provisioners call, too. It also yields connections that must not be served
+    /// as usual: see [`TlsIo::is_revoked_machine`] and [`TlsIo::is_expired`].
     #[must_use]
     pub fn for_authority(listener: BoxListener, tls: Arc<Tls>, limits: AcceptorLimits) -> Self {
         Self::start(listener, tls, Port::Authority, false, limits)
@@ -157,6 +159,7 @@ impl Acceptor {
             queued: watch::Sender::new(0),
             connections: Members::new(limits.connections),
             revoked: Members::new(REVOKED_CONNECTIONS),
+            expired: Members::new(EXPIRED_CONNECTIONS),
             queue,
             logged: Mutex::new(None),
         });
@@ -193,6 +196,8 @@ struct Handshaker {
     connections: Members,
     /// Connections of revoked machines.
     revoked: Members,
+    /// Connections with expired certificates.
+    expired: Members,
     queue: mpsc::Sender<TlsIo>,
     logged: Mutex<Option<Instant>>,
 }
@@ -266,18 +271,20 @@ impl Handshaker {
         let peer = peer_of(stream.get_ref().1).map_err(|error| (error.reason(), error.to_string()))?;
         let (identity, certificate) = (peer.0, Arc::from(peer.1));
         let is_revoked_machine = self.port == Port::Authority && self.tls.revocations.is_revoked_machine(&identity);
+        let is_expired = certificate_validity_s(&certificate).is_ok_and(|(_, end_s)| end_s < self.tls.unix_ms() / 1000);
         let (opened, slots) = if is_revoked_machine {
             (self.tls.revocations.open_revoked(), &self.revoked)
         } else {
             let opened = self.tls.revocations.open(&identity, &certificate);
             let opened = opened.and_then(|opened| self.tls.check_again(&trusted, &certificate).map(|()| opened));
-            (opened.map_err(|error| (error.reason(), format!("{identity}: {error}")))?, &self.connections)
+            let slots = if is_expired { &self.expired } else { &self.connections };
+            (opened.map_err(|error| (error.reason(), format!("{identity}: {error}")))?, slots)
         };
         let place = slots.try_admit(Caller::Member(identity.clone()));
         let place = place.map_err(|full| ("full", format!("{identity}: {full}")))?;
         let info = PeerInfo { identity: Some(identity), peer_addr: Some(peer_addr), certificate: Some(certificate) };
         let stream = RevocableIo::new(stream, opened, None);
-        Ok(TlsIo { stream, info, is_revoked_machine, unread, _open: OpenConnection::new(place) })
+        Ok(TlsIo { stream, info, is_revoked_machine, is_expired, unread, _open: OpenConnection::new(place) })
     }
 
     /// Runs a future that computes between its waits: each step takes a turn, and returns it before the next wait. Of

@@ -41,6 +41,7 @@ pub struct TlsIo {
     pub(super) stream: RevocableIo<TlsStream<BoxIo>>,
     pub(super) info: PeerInfo,
     pub(super) is_revoked_machine: bool,
+    pub(super) is_expired: bool,
     /// Bytes that the acceptor read and its user has not read yet: the HTTP/2 preface, or the start of a request.
     pub(super) unread: Bytes,
     pub(super) _open: OpenConnection,
@@ -58,6 +59,13 @@ impl TlsIo {
     #[must_use]
     pub fn is_revoked_machine(&self) -> bool {
         self.is_revoked_machine
+    }
+
+    /// Had the peer's certificate expired when it connected? Only the authority's port accepts such a one. Renew it,
+    /// serve nothing else, and close the connection.
+    #[must_use]
+    pub fn is_expired(&self) -> bool {
+        self.is_expired
     }
 }
 

@@ -138,7 +138,9 @@ impl Server {
         let counters = recorder.handle();
         let guard = ::metrics::set_default_local_recorder(recorder);
         let listener = crate::env::Net::listen(&SystemNet, "127.0.0.1:0".parse().unwrap()).unwrap();
-        let mut acceptor = Acceptor::new(listener, Arc::clone(tls), limits);
+        let is_authority = tls.identity().role == Role::Authority;
+        let accept = if is_authority { Acceptor::for_authority } else { Acceptor::new };
+        let mut acceptor = accept(listener, Arc::clone(tls), limits);
         let address = acceptor.local_addr().unwrap().to_string();
         let task = tokio::spawn(async move {
             while let Some(Ok(mut connection)) = acceptor.next().await {

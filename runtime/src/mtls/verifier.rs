@@ -1,7 +1,8 @@
 //! The certificate verifier that rustls calls in a handshake, on both sides.
 //!
 //! Flow: [`PeerVerifier`] checks the chain, then role and name, then revocations. At the authority's port it also
-//! accepts known machines of a [`ReplacedCa`], and revoked machines, which are only told that they are revoked.
+//! accepts known machines of a [`ReplacedCa`]; revoked machines, which are only told that they are revoked; and nodes
+//! whose certificate has expired lately, which may only renew it.
 
 use std::sync::Arc;
 
@@ -13,8 +14,9 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, PeerMisbehaved, SignatureScheme};
 
 use super::revocations::Revocations;
-use super::verify::{Accept, Purpose, Roots};
+use super::verify::{Accept, Purpose, Roots, certificate_validity_s, seconds};
 use crate::id::{Identity, Role};
+use crate::pki::{RENEWED_AFTER_END, RENEWING_ROLES};
 
 /// Does a machine have the key of this certificate, DER? The name is not sufficient: anyone with the replaced
 /// authority's key can issue certificates with any name.
@@ -51,6 +53,17 @@ impl PeerVerifier {
         found.is_some_and(|identity| self.revocations.check(&identity, leaf).is_ok())
     }
 
+    /// The node that has this expired certificate, if it may still renew it.
+    fn renewable(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<Identity> {
+        let (_, last_s) = certificate_validity_s(leaf).ok()?;
+        let expired_s = now.as_secs().checked_sub(last_s)?;
+        if !(1..=RENEWED_AFTER_END.as_secs()).contains(&expired_s) {
+            return None;
+        }
+        let identity = self.roots.unexpired(now).verify(leaf, chain, Purpose::Client, seconds(last_s)).ok()?;
+        RENEWING_ROLES.contains(&identity.role).then_some(identity)
+    }
+
     fn peer(
         &self,
         leaf: &CertificateDer<'_>,
@@ -58,9 +71,11 @@ impl PeerVerifier {
         purpose: Purpose,
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        let identity = self.roots.verify(leaf, intermediates, purpose, now)?;
-        self.accept.check(&identity)?;
         let is_authority_port = self.returning.is_some();
+        let identity = self.roots.verify(leaf, intermediates, purpose, now).or_else(|error| {
+            is_authority_port.then(|| self.renewable(leaf, intermediates, now)).flatten().ok_or(error)
+        })?;
+        self.accept.check(&identity)?;
         if is_authority_port && self.revocations.is_revoked_machine(&identity) {
             return Ok(());
         }

@@ -281,6 +281,12 @@ impl Roots {
         Ok(identity)
     }
 
+    /// Only the authorities that have not expired.
+    pub(super) fn unexpired(&self, now: UnixTime) -> Self {
+        let count = self.ends_s.partition_point(|end_s| *end_s >= now.as_secs());
+        Self { anchors: self.anchors[..count].into(), ends_s: self.ends_s[..count].into(), ..self.clone() }
+    }
+
     pub(super) fn algorithms(&self) -> &WebPkiSupportedAlgorithms {
         &self.algorithms
     }

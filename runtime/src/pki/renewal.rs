@@ -4,6 +4,7 @@
 //! which a certificate was issued, so one revocation covers all that were renewed from a stolen one, now and later.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -16,10 +17,16 @@ use crate::id::{Identity, Role};
 pub const RENEWED_DAYS: u32 = 7;
 /// Days that a scraper's lasts: no process of ours renews it.
 pub const SCRAPER_DAYS: u32 = 90;
+/// Days that an operator's lasts.
+const OPERATOR_DAYS: u32 = 30;
+/// Longest time after its expiry for which a certificate can be renewed.
+pub const RENEWED_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
+/// Roles that renew their own certificate also after its expiry. All others then need an operator.
+pub const RENEWING_ROLES: [Role; 3] = [Role::Voter, Role::Replica, Role::Edge];
 
 impl CertificateAuthority {
     /// Issues the certificate, PEM, that follows `old` (DER), which the caller has verified to be of `identity`. It
-    /// expires no later than the authority.
+    /// expires no earlier than the old one, and no later than the authority.
     ///
     /// # Errors
     /// [`PkiError::Request`] for another key than the old certificate's; otherwise as [`CertificateAuthority::issue`].
@@ -35,11 +42,16 @@ impl CertificateAuthority {
         if old.public_key().raw != request.public_key_der() {
             return Err(PkiError::Request("it is for another key than the certificate"));
         }
-        let days = if identity.role == Role::Scraper { SCRAPER_DAYS } else { RENEWED_DAYS };
+        let days = match identity.role {
+            Role::Scraper => SCRAPER_DAYS,
+            Role::Operator => OPERATOR_DAYS,
+            _ => RENEWED_DAYS,
+        };
         let mut validity = Validity::days(days, now_unix_ms);
-        let first_s = u64::try_from(old.validity().not_before.timestamp()).unwrap_or(0);
+        let [first_s, last_s] = [old.validity().not_before, old.validity().not_after]
+            .map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
         validity.not_before_s = validity.not_before_s.min(first_s);
-        validity.not_after_s = validity.not_after_s.min(self.not_after_s());
+        validity.not_after_s = validity.not_after_s.max(last_s).min(self.not_after_s());
         self.issue_for(request, identity, &names(&old, identity), validity, rng)
     }
 }
@@ -74,6 +86,19 @@ mod tests {
 
     fn request(issued: &Issued) -> CertificateRequest {
         CertificateRequest::from_bytes(&NewKey::request_again(&issued.key_pem).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_renewal_never_shortens_a_certificate() {
+        let ca = CertificateAuthority::create(&"prod".parse().unwrap(), Validity::days(900, NOW), &SystemRng).unwrap();
+        for (role, days, end) in [("operator", 30, 31), ("operator", 365, 365), ("voter", 30, 30), ("voter", 7, 8)] {
+            let identity: Identity = format!("spiffe://prod/{role}/a").parse().unwrap();
+            let old = ca.issue(&identity, &[], Validity::days(days, NOW), &SystemRng).unwrap();
+            let new = ca.renew(&request(&old), &identity, &der(&old.certificate_pem), NOW + DAY_MS, &SystemRng);
+            let new = der(&new.unwrap());
+            let end_s = X509Certificate::from_der(&new).unwrap().1.validity().not_after.timestamp();
+            assert_eq!(u64::try_from(end_s).unwrap(), (NOW + end * DAY_MS) / 1000, "{role}, {days} days");
+        }
     }
 
     #[test]

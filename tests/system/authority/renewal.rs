@@ -81,9 +81,26 @@ fn processes_renew_their_certificates_and_an_operator_those_that_ended() {
 
     // Renews the operator's own certificate, but not those of others who only have a certificate of the cluster.
     fixture.operate(&["pki", "renew"]).unwrap();
-    assert_eq!(days_left(&fixture, "operator", "carol"), 7);
+    assert_eq!(days_left(&fixture, "operator", "carol"), 30);
     let log = std::fs::read_to_string(fixture.directory.join("data/serve/audit.log")).unwrap();
     assert!(log.contains("operator carol") && log.contains("replica/relay"), "{log}");
+}
+
+#[test]
+fn after_eight_days_without_the_authority_voters_and_authority_recover_by_themselves() {
+    let mut fixture = Fixture::prepared(Cluster::running(3, 48));
+    let voters = fixture.cluster.names_of(true);
+    for voter in &voters {
+        fixture.cluster.kill_9(voter);
+        reissue(&fixture, "voter", voter, "0");
+        fixture.cluster.set_env(voter, "CINNABAR_RENEW_FROM", &fixture.listen.to_string());
+    }
+    reissue(&fixture, "authority", "authority", "0");
+    voters.iter().for_each(|voter| fixture.cluster.launch(voter));
+    // The nodes' pauses between attempts grow from 5 s.
+    fixture.start_within(Duration::from_secs(120));
+    fixture.zone("shop", "shop.example", &[]);
+    assert!(voters.iter().filter(|voter| days_left(&fixture, "voter", voter) == 7).count() >= 2);
 }
 
 #[test]

@@ -20,8 +20,8 @@ const LATER: &str = "after-the-holidays.shop.example";
 const MEND: &str = "cinnabar edge enrol --again";
 const HOUR_S: u64 = 3600;
 
-/// Replaces a machine's certificate by one for the same key that expired an hour ago.
-pub fn expire(fixture: &EdgeFixture, edge: &Edge) {
+/// Replaces a machine's certificate by one for the same key that expired this many hours ago.
+fn expire(fixture: &EdgeFixture, edge: &Edge, hours: u64) {
     let (env, cluster) = (Env::system(), CLUSTER.parse().unwrap());
     let sealing = Sealing::load(&fixture.sealing_key(edge.id)).unwrap();
     let key = TlsKey::open(&edge.dir.join("machine.key"), &sealing, &cluster).unwrap();
@@ -29,18 +29,26 @@ pub fn expire(fixture: &EdgeFixture, edge: &Edge) {
     let request = CertificateRequest::from_bytes(&request).unwrap();
     let directory = fixture.core.operator.ca.parent().unwrap();
     let ca = CertificateAuthority::load(&directory.join("ca.pem"), &directory.join("ca.key")).unwrap();
-    let now_s = env.clock.unix_ms() / 1000;
-    let validity = Validity { not_before_s: now_s - 8 * 24 * HOUR_S, not_after_s: now_s - HOUR_S };
+    let not_after_s = env.clock.unix_ms() / 1000 - hours * HOUR_S;
+    let validity = Validity { not_before_s: not_after_s - 7 * 24 * HOUR_S, not_after_s };
     let identity = format!("spiffe://{CLUSTER}/edge/{}-1", edge.id).parse().unwrap();
     let certificate = ca.issue_for(&request, &identity, &[], validity, &*env.rng).unwrap();
     fs::write(edge.dir.join("machine.pem"), certificate).unwrap();
 }
 
-/// The machine starts, serves its existing names, reports the command that repairs it, and uses the new certificate
-/// without a restart.
+/// The machine renews a certificate that has just expired. After 30 days it still starts, serves its existing names,
+/// reports the command that repairs it, and uses the new certificate without a restart.
 pub fn starts_and_enrols_again(fixture: &mut EdgeFixture) {
     fixture.edge_mut(OFF).kill_9();
-    expire(fixture, fixture.edge(OFF));
+    expire(fixture, fixture.edge(OFF), 1);
+    fixture.edge_mut(OFF).launch();
+    let is_valid = || {
+        fixture.edge(OFF).readiness().filter(|said| said.body.contains("valid until 2") && !said.body.contains(MEND))
+    };
+    eventually(READY_MAX, "it renews its certificate", is_valid);
+
+    fixture.edge_mut(OFF).kill_9();
+    expire(fixture, fixture.edge(OFF), 31 * 24);
     fixture.edge_mut(OFF).launch();
     let edge = fixture.edge(OFF);
     edge.await_ready();

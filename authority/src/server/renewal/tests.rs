@@ -88,10 +88,12 @@ fn days(env: &Env, from: i64, to: i64) -> Validity {
 }
 
 #[tokio::test]
-async fn a_certificate_that_ended_renews_nothing_over_a_connection_that_is_still_open() {
+async fn an_expired_certificate_is_renewed_only_for_a_node_itself_or_for_a_valid_operator() {
     let world = World::new().await;
     let (voter, operator) = (world.subject("voter/v1", -8, -1), world.subject("operator/alice", -8, -1));
-    world.refused(&voter, &voter, "expired").await;
+    let (late, too_late) = (world.subject("replica/r1", -36, -29), world.subject("replica/r2", -38, -31));
+    world.renew(&late, &late).await.unwrap();
+    world.refused(&too_late, &too_late, "expired").await;
     world.refused(&operator, &operator, "expired").await;
     world.refused(&operator, &voter, "expired").await;
     let bob = world.subject("operator/bob", 0, WEEK);
@@ -128,4 +130,21 @@ async fn nobody_renews_a_revoked_certificate_or_a_machines_or_with_another_key()
     world.renewals.tls.revocations().replace([revocation]);
     world.refused(&voter, &voter, "revoked").await;
     world.refused(&operator, &voter, "revoked").await;
+}
+
+#[tokio::test]
+async fn before_the_store_is_read_only_unrevoked_voters_of_the_issuing_ca_are_renewed() {
+    let mut world = World::new().await;
+    let stolen = Revocation { role: Role::Voter, name: "stolen".parse().unwrap(), issued_before_ms: u64::MAX };
+    world.renewals = Arc::into_inner(world.renewals.early(vec![stolen])).unwrap();
+    let (voter, operator) = (world.subject("voter/v1", -8, -1), world.subject("operator/alice", 0, WEEK));
+    world.renew(&voter, &voter).await.unwrap();
+    world.renew(&operator, &world.subject("voter/v2", -8, -1)).await.unwrap();
+    for who in ["voter/stolen", "operator/bob", "replica/r1"] {
+        world.refused(&operator, &world.subject(who, -8, -1), "waits for the store").await;
+    }
+    let env = &world.renewals.env;
+    let other = CertificateAuthority::create(world.ca.cluster(), days(env, -90, 90), &*env.rng).unwrap();
+    let old = Subject(voter.0.clone(), other.issue(&voter.0, &[], days(env, -8, -1), &*env.rng).unwrap());
+    assert!(world.renewals.check_early(&old.0, &old.der()).is_err());
 }

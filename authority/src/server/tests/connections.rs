@@ -233,6 +233,10 @@ impl Members {
 
     /// Serves each connection for the time `life`.
     fn serve_for(world: &World, life: Duration) -> Self {
+        Self::serve_router(|_| world.router.clone(), life)
+    }
+
+    fn serve_router(router: impl FnOnce(&Arc<Tls>) -> axum::Router, life: Duration) -> Self {
         let directory = tempfile::tempdir().unwrap();
         let authority = CertificateAuthority::create(&"acme".parse().unwrap(), validity(), &SystemRng).unwrap();
         let listener = SystemNet.listen("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -240,17 +244,61 @@ impl Members {
         let server = certified(&authority, directory.path(), "authority");
         let incoming = Acceptor::for_authority(listener, server.clone(), AcceptorLimits::default());
         let shutdown = Shutdown::new();
-        tokio::spawn(serve_members(incoming, world.router.clone(), life, shutdown.clone()));
+        tokio::spawn(serve_members(incoming, router(&server), life, shutdown.clone()));
         Self { authority, directory, address, server, shutdown }
     }
 
     /// A client with a certificate of this role, and its connection, which ends when the server closes it.
     async fn connect(&self, role: &str) -> (SendRequest<Body>, JoinHandle<hyper::Result<()>>) {
-        let tls = certified(&self.authority, self.directory.path(), role);
+        self.connect_as(&certified(&self.authority, self.directory.path(), role)).await
+    }
+
+    async fn connect_as(&self, tls: &Tls) -> (SendRequest<Body>, JoinHandle<hyper::Result<()>>) {
         let stream = tls.connect(&self.address, &[Role::Authority], None, &SystemNet).await.unwrap();
         let (io, executor) = (hyper_util::rt::TokioIo::new(stream), hyper_util::rt::TokioExecutor::new());
         let (client, connection) = hyper::client::conn::http2::handshake(executor, io).await.unwrap();
         (client, tokio::spawn(connection))
+    }
+}
+
+/// The body of the response to a request for this path.
+async fn body_of(client: &mut SendRequest<Body>, path: &str) -> String {
+    let request = axum::http::Request::post(format!("https://authority.example{path}")).body(Body::empty()).unwrap();
+    let body = Body::new(client.send_request(request).await.unwrap().into_body());
+    String::from_utf8(axum::body::to_bytes(body, 4096).await.unwrap().to_vec()).unwrap()
+}
+
+#[tokio::test]
+async fn an_expired_certificate_reaches_only_the_renewals() {
+    let members = Members::serve_router(|_| axum::Router::new().fallback("served"), Duration::from_secs(3600));
+    let at = |name: &str| members.directory.path().join(name);
+    let files = TlsFiles { ca: at("old-ca.pem"), cert: at("old.pem"), key: at("old.key") };
+    std::fs::write(&files.ca, members.authority.certificate_pem()).unwrap();
+    let (identity, ended) =
+        ("spiffe://acme/edge/a".parse().unwrap(), Validity::days(1, SystemClock.unix_ms() - 100_000_000));
+    members.authority.issue(&identity, &[], ended, &SystemRng).unwrap().write(&files.cert, &files.key, true).unwrap();
+    let tls = Tls::load_checked(&files, members.authority.cluster(), Arc::new(SystemClock), None).unwrap();
+    for rule in crate::server::access::ACCESS.iter().map(|rule| rule.path).chain(["/v1/zones"]) {
+        let (mut client, _connection) = members.connect_as(&tls).await;
+        let is_renewal = rule.ends_with("/Renew") || rule.ends_with("/RenewCertificate");
+        assert_eq!(body_of(&mut client, rule).await == "served", is_renewal, "{rule}");
+    }
+    let (_client, connection) = members.connect_as(&tls).await;
+    let _ = tokio::time::timeout(Duration::from_secs(60), connection).await.expect("the connection ends");
+}
+
+#[tokio::test]
+async fn before_the_store_is_read_only_renewals_are_served() {
+    use crate::server::startup::{RENEW_CERTIFICATE, router};
+    let (start, started) = tokio::sync::watch::channel(None);
+    let early = |tls: &Arc<Tls>| router(axum::Router::new().fallback("early"), started, tls.clone(), Shutdown::new());
+    let members = Members::serve_router(early, Duration::from_secs(3600));
+    let (mut client, _connection) = members.connect("operator").await;
+    assert_eq!(body_of(&mut client, RENEW_CERTIFICATE).await, "early");
+    assert!(body_of(&mut client, "/v1/zones").await.contains("it waits for the store"));
+    start.send_replace(Some(axum::Router::new().fallback("started")));
+    for path in [RENEW_CERTIFICATE, "/v1/zones"] {
+        assert_eq!(body_of(&mut client, path).await, "started");
     }
 }
 

@@ -76,6 +76,11 @@ async fn an_authority_that_ended_issues_no_identities() {
     let forged = ended.issue_leaf(&root, &[], &[ServerAuth, ClientAuth], validity, &SystemRng).unwrap();
     assert!(!echoes(&mut server.dial(attacker(&tls, Some(certified(&forged)))).await.unwrap()).await);
     server.until_counted("unknown_issuer", 1).await;
+    drop(server);
+    // Nor one that has just expired, which a node could renew.
+    let server = Server::start(&pki.tls("spiffe://prod/authority/a1"), AcceptorLimits::default());
+    let forged = ended.issue(&"spiffe://prod/voter/v2".parse().unwrap(), &[], past, &SystemRng).unwrap();
+    assert!(!echoes(&mut server.dial(attacker(&tls, Some(certified(&forged)))).await.unwrap()).await);
 }
 
 #[tokio::test]

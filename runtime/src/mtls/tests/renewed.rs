@@ -62,3 +62,46 @@ async fn each_renewal_shows_the_certificate_of_the_one_before() {
     shutdown.trigger();
     renewing.await.unwrap();
 }
+
+#[tokio::test]
+async fn only_the_authority_accepts_an_expired_certificate_and_only_from_a_node_that_may_renew_it() {
+    let (pki, foreign) = (Pki::new(), Pki::new());
+    let expired = |days: u64| Validity::days(7, now() - (7 + days) * DAY_MS);
+    for role in ["authority", "voter"] {
+        let tls = pki.tls(&format!("spiffe://prod/{role}/server"));
+        let name = "stolen".parse().unwrap();
+        tls.revocations().replace([Revocation { role: Role::Voter, name, issued_before_ms: now() }]);
+        let server = Server::start(&tls, AcceptorLimits::default());
+        for (pki, who, validity, may_renew) in [
+            (&pki, "voter/a", expired(1), true),
+            (&pki, "replica/a", expired(29), true),
+            (&pki, "edge/a", expired(1), true),
+            (&pki, "voter/a", expired(31), false),
+            (&pki, "voter/a", Validity::days(7, now() + DAY_MS), false),
+            (&pki, "voter/stolen", expired(1), false),
+            (&pki, "operator/a", expired(1), false),
+            (&pki, "authority/a", expired(1), false),
+            (&pki, "provisioner/a", expired(1), false),
+            (&foreign, "voter/a", expired(1), false),
+        ] {
+            let issued = pki.issue(&format!("spiffe://prod/{who}"), validity);
+            let mut stream = server.dial(attacker(&tls, Some(certified(&issued)))).await.unwrap();
+            assert_eq!(echoes(&mut stream).await, may_renew && role == "authority", "{who} at the {role}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_expired_certificate_takes_no_slot_of_the_valid_one() {
+    let pki = Pki::new();
+    let (tls, mut limits) = (pki.tls("spiffe://prod/authority/a1"), AcceptorLimits::default());
+    limits.connections.per_caller_max = 1;
+    let server = Server::start(&tls, limits);
+    let mut open = Vec::new();
+    for issued_ms in [now() - 8 * DAY_MS, now()] {
+        let issued = pki.issue("spiffe://prod/voter/v1", Validity::days(7, issued_ms));
+        let mut stream = server.dial(attacker(&tls, Some(certified(&issued)))).await.unwrap();
+        assert!(echoes(&mut stream).await);
+        open.push(stream);
+    }
+}

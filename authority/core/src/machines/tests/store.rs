@@ -378,17 +378,16 @@ async fn machines_get_keys_of_the_open_generations_while_another_one_is_sealed()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_ended_while_its_connection_was_open_is_answered_no_more() {
+async fn an_expired_certificate_can_only_be_renewed_and_only_for_30_days() {
     let running = Running::start().await;
     running.unseal().await;
     let Member { mut caller, request, .. } = running.enrol("fra-1").await;
     caller.not_after_s = i64::try_from(running.machines.now_ms() / 1000).unwrap() - 1;
     let machines = &running.machines;
-    let refused = [
-        machines.renew(&caller, &request).await.map(drop),
-        machines.keys(&caller).await.map(drop),
-        machines.report(&caller, Report::default()).await,
-    ];
+    machines.renew(&caller, &request).await.unwrap();
+    let (keys, report) = (machines.keys(&caller).await.map(drop), machines.report(&caller, Report::default()).await);
+    caller.not_after_s -= 30 * 24 * 3600;
+    let refused = [machines.renew(&caller, &request).await.map(drop), keys, report];
     assert_eq!(refused.map(|refused| refused.unwrap_err().code()), [Code::Unauthenticated; 3]);
 }
 
