@@ -24,7 +24,7 @@ export function policyForm(editor, { first, last, label, save }) {
   const risk = checkbox(risked, REVOKED_MACHINE);
   const widened = h('input', { type: 'checkbox' });
   const widening = checkbox(widened, WIDER_LIMITS);
-  let agreedText = null;
+  let [agreedText, submittedText] = [null, null];
   agreement.hidden = risk.hidden = widening.hidden = true;
   editor.onChecked = (check) => {
     // An agreement is valid for one policy only.
@@ -33,10 +33,12 @@ export function policyForm(editor, { first, last, label, save }) {
       const needs = (word) => check?.verdict === 'needs_acknowledgement' && check.warnings.some((w) => w.code === word);
       [agreement.hidden, risk.hidden] = [!needs('few-holders'), !needs('revoked-machine')];
       [widened.checked, widening.hidden] = [false, true];
-      render(errors);
+      // A late check must not erase the error for the same policy.
+      if (editor.text !== submittedText) render(errors);
     }
   };
   const onsubmit = submitting(errors, async () => {
+    submittedText = editor.text;
     const acknowledge = agreed.checked && editor.text === agreedText ? ['few-holders'] : [];
     if (risked.checked && editor.text === agreedText) acknowledge.push('revoked-machine');
     if (widened.checked && editor.text === agreedText) acknowledge.push('wider-limits');

@@ -173,6 +173,11 @@ flow('a secret is stored, replaced and deleted', async (page) => {
   assert.equal((await secret()).policy, 'everywhere');
   await button(page, 'Save secret').click();
   await shows(errors(page), /A secret has 1 to/);
+  // A refresh must not erase the error. The second one begins only when the first has ended.
+  for (const _ of [1, 2]) {
+    await Promise.all([page.waitForResponse(/policies:check/), page.evaluate("dispatchEvent(new Event('changed'))")]);
+  }
+  assert.match(await errors(page).innerText(), /A secret has 1 to/);
   await page.getByLabel('Value').fill('second');
   await policy(page).fill('region: EU');
   await settles(page, 'region: EU');
