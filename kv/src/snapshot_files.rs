@@ -279,7 +279,7 @@ impl SnapshotFiles {
 
     /// Makes a file, if there is a free place and room for one; otherwise returns an older one that is new enough.
     ///
-    /// Only for a voter or an operator is a file made right after another, and only for a voter is one removed that is
+    /// Only for a voter or for a backup is a file made right after another, and only for a voter is one removed that is
     /// being read. Otherwise a replica that requests the newest state again and again would keep this node making
     /// files, and end all other nodes' snapshots.
     async fn fresh(
@@ -290,7 +290,7 @@ impl SnapshotFiles {
     ) -> Result<Arc<FinishedFile>, Status> {
         let now = self.source.clock.unix_ms();
         let is_last_new = made.iter().any(|made| now.saturating_sub(made.made_ms) < SNAPSHOT_GAP_MS);
-        if is_last_new && !matches!(role, Role::Voter | Role::Operator) {
+        if is_last_new && !matches!(role, Role::Voter | Role::Operator | Role::Authority) {
             let message = format!("a snapshot was made within the last {SNAPSHOT_GAP_MS} ms; try again");
             return Err(Status::unavailable(message));
         }

@@ -5,17 +5,22 @@
 //! `clippy.toml` refuses the standard library's calls everywhere else.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use futures::StreamExt;
 use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use rustix::io::Errno;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::Instant;
 
 /// Longest a dial may take, name resolution and every resolved address together.
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// Head start of a name's address before the next one is dialed, too (RFC 8305, section 5).
+const DIAL_STAGGER: Duration = Duration::from_millis(250);
 /// Connections the kernel may hold for us between SYN and accept; `net.core.somaxconn` caps it.
 pub const LISTEN_BACKLOG: u32 = 1024;
 
@@ -45,7 +50,8 @@ pub trait Net: Send + Sync + 'static {
     /// The operating system's error; [`io::ErrorKind::TimedOut`] after the timeout.
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<BoxIo>>;
 
-    /// Listens on `address`; port 0 takes a free one. Call it inside a tokio runtime.
+    /// Listens on `address`; port 0 takes a free one. `[::]` accepts IPv6 and IPv4, or only IPv4 on a host without
+    /// IPv6. Call it inside a tokio runtime.
     ///
     /// # Errors
     /// The operating system's error: address in use, no permission.
@@ -54,7 +60,8 @@ pub trait Net: Send + Sync + 'static {
 
 /// Accepts connections; dropping it closes the port.
 pub trait Listener: Send + Sync + 'static {
-    /// The next connection and the address of its other end. The real one sets TCP_NODELAY. May be dropped at any time.
+    /// The next connection and the address of its other end, which is never an IPv4-mapped one. The real one sets
+    /// TCP_NODELAY. May be dropped at any time.
     fn accept(&self) -> BoxFuture<'_, io::Result<(BoxIo, SocketAddr)>>;
 
     /// The address that the listener is bound to.
@@ -136,19 +143,71 @@ pub struct SystemNet;
 
 impl Net for SystemNet {
     fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<BoxIo>> {
-        Box::pin(async move {
-            let stream = match tokio::time::timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
-                Ok(connected) => connected?,
-                Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, format!("no answer from {address}"))),
-            };
-            stream.set_nodelay(true)?;
-            Ok(Box::new(stream) as BoxIo)
-        })
+        Box::pin(async move { Ok(Box::new(dial(address).await?) as BoxIo) })
     }
 
     fn listen(&self, address: SocketAddr) -> io::Result<BoxListener> {
         Ok(Box::new(listen(address, false)?))
     }
+}
+
+/// As [`SystemNet`], with TCP keepalive: a dialed connection fails when the other host has acknowledged nothing for
+/// this long. This distinguishes a host without power from a slow response, also with HTTP/1.1.
+pub struct KeepaliveNet(pub Duration);
+
+impl Net for KeepaliveNet {
+    fn dial<'a>(&'a self, address: &'a str) -> BoxFuture<'a, io::Result<BoxIo>> {
+        Box::pin(async move {
+            let (stream, second) = (dial(address).await?, Duration::from_secs(1));
+            rustix::net::sockopt::set_socket_keepalive(&stream, true)?;
+            rustix::net::sockopt::set_tcp_keepidle(&stream, second)?;
+            rustix::net::sockopt::set_tcp_keepintvl(&stream, second)?;
+            rustix::net::sockopt::set_tcp_user_timeout(&stream, u32::try_from(self.0.as_millis()).unwrap_or(0))?;
+            Ok(Box::new(stream) as BoxIo)
+        })
+    }
+
+    fn listen(&self, address: SocketAddr) -> io::Result<BoxListener> {
+        SystemNet.listen(address)
+    }
+}
+
+async fn dial(address: &str) -> io::Result<TcpStream> {
+    let connect = async {
+        let addresses = tokio::net::lookup_host(address).await?;
+        first_connection(addresses.map(TcpStream::connect), DIAL_STAGGER).await
+    };
+    let silent = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no answer from {address}"));
+    let stream = tokio::time::timeout(DIAL_TIMEOUT, connect).await.map_err(silent)??;
+    stream.set_nodelay(true)?;
+    Ok(stream)
+}
+
+/// The first of these attempts that succeeds. Each begins `stagger` after the previous one, or when one has failed: a
+/// host that is off must not use up the time of the others.
+///
+/// # Errors
+/// That of the earliest attempt in the list, if all fail.
+pub async fn first_connection<T, F: Future<Output = io::Result<T>>>(
+    attempts: impl IntoIterator<Item = F>,
+    stagger: Duration,
+) -> io::Result<T> {
+    let mut waiting = attempts.into_iter().enumerate().collect::<Vec<_>>().into_iter();
+    let (mut running, mut errors) = (FuturesUnordered::new(), Vec::new());
+    loop {
+        running.extend(waiting.next().map(|(n, attempt)| async move { attempt.await.map_err(|error| (n, error)) }));
+        tokio::select! {
+            biased;
+            done = running.next() => match done {
+                Some(Ok(connection)) => return Ok(connection),
+                Some(Err(error)) => errors.push(error),
+                None => break,
+            },
+            () = tokio::time::sleep(stagger), if waiting.len() > 0 => {}
+        }
+    }
+    let first = errors.into_iter().min_by_key(|(n, _)| *n).map(|(_, error)| error);
+    Err(first.unwrap_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "no address")))
 }
 
 impl Listener for TcpListener {
@@ -165,7 +224,8 @@ impl Listener for TcpListener {
 }
 
 async fn accept(listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
-    let (stream, peer) = listener.accept().await?;
+    let (stream, mut peer) = listener.accept().await?;
+    peer.set_ip(peer.ip().to_canonical());
     // Without it small frames wait for the peer's ACK. It fails only on a connection that is already closed.
     let _ = stream.set_nodelay(true);
     Ok((stream, peer))
@@ -181,12 +241,30 @@ pub fn listen_shared(address: SocketAddr) -> io::Result<TcpListener> {
 }
 
 fn listen(address: SocketAddr, shared: bool) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+    let (socket, address) = socket_for(address, TcpSocket::new_v6)?;
     // A restarted process must get its port back while old connections are in TIME_WAIT.
     socket.set_reuseaddr(true)?;
     socket.set_reuseport(shared)?;
     socket.bind(address)?;
     socket.listen(LISTEN_BACKLOG)
+}
+
+/// A socket for listening on `address`, and the address to bind it to.
+fn socket_for(address: SocketAddr, new_v6: fn() -> io::Result<TcpSocket>) -> io::Result<(TcpSocket, SocketAddr)> {
+    if address.is_ipv4() {
+        return Ok((TcpSocket::new_v4()?, address));
+    }
+    match new_v6() {
+        Ok(socket) => {
+            // The default depends on `net.ipv6.bindv6only`.
+            rustix::net::sockopt::set_ipv6_v6only(&socket, false)?;
+            Ok((socket, address))
+        }
+        Err(error) if address.ip().is_unspecified() && Errno::from_io_error(&error) == Some(Errno::AFNOSUPPORT) => {
+            Ok((TcpSocket::new_v4()?, (Ipv4Addr::UNSPECIFIED, address.port()).into()))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Implements `AsyncWrite` for a wrapper by passing every call to one of its fields. `io`, `Pin`, `Context` and `Poll`
@@ -240,6 +318,26 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn the_ipv6_wildcard_accepts_ipv4_on_every_host_and_reports_the_ipv4_address() {
+        // The sockets of a host with `net.ipv6.bindv6only = 1`, and of a kernel without IPv6.
+        let only_v6: fn() -> io::Result<TcpSocket> = || {
+            let socket = TcpSocket::new_v6()?;
+            rustix::net::sockopt::set_ipv6_v6only(&socket, true)?;
+            Ok(socket)
+        };
+        let no_v6: fn() -> io::Result<TcpSocket> = || Err(Errno::AFNOSUPPORT.into());
+        for new_v6 in [TcpSocket::new_v6, only_v6, no_v6] {
+            let (socket, address) = socket_for("[::]:0".parse().unwrap(), new_v6).unwrap();
+            socket.bind(address).unwrap();
+            let listener = socket.listen(1).unwrap();
+            let port = listener.local_addr().unwrap().port();
+            let _dialed = SystemNet.dial(&format!("127.0.0.1:{port}")).await.unwrap();
+            assert_eq!(accept(&listener).await.unwrap().1.ip(), Ipv4Addr::LOCALHOST);
+        }
+        assert!(socket_for("[::1]:0".parse().unwrap(), no_v6).is_err(), "loopback must not become the wildcard");
+    }
+
+    #[tokio::test]
     async fn small_frames_do_not_wait_on_an_accepted_connection() {
         let listener = listen("127.0.0.1:0".parse().unwrap(), false).unwrap();
         let _dialed = SystemNet.dial(&listener.local_addr().unwrap().to_string()).await.unwrap();
@@ -277,5 +375,21 @@ mod tests {
     #[test]
     fn wall_time_is_past_the_day_this_was_written() {
         assert!(SystemClock.unix_ms() > 1_760_000_000_000);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_or_failing_address_does_not_hide_the_next_one() {
+        let attempt = async |what: &'static str| match what {
+            "silent" => std::future::pending().await,
+            "good" | "also good" => Ok(what),
+            _ => Err(io::Error::other(what)),
+        };
+        let first = async |all: &[&'static str]| {
+            let connected = first_connection(all.iter().map(|what| attempt(what)), DIAL_STAGGER).await;
+            connected.map_err(|error| error.to_string())
+        };
+        assert_eq!(first(&["silent", "refused", "good", "also good"]).await, Ok("good"));
+        assert_eq!(first(&["refused", "reset"]).await, Err("refused".to_owned()));
+        assert_eq!(first(&[]).await, Err("no address".to_owned()));
     }
 }

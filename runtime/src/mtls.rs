@@ -51,7 +51,7 @@ pub use self::rejection::{REVOKED, certificate_rejection, is_same_fault, server_
 pub use self::revocations::{OpenCertificate, Revocation, Revocations};
 pub use self::signed::{CONTEXT, SIGNATURE_BYTES_MAX, Signature, VERIFIED_CERTIFICATES_MAX, VerifiedCertificates};
 pub use self::verifier::IsKnown;
-use self::verifier::{PeerVerifier, ReplacedCa};
+use self::verifier::{PeerVerifier, Returning};
 use self::verify::{Accept, Purpose, Roots};
 pub use self::verify::{
     AuthorityError, CERTIFICATE_BYTES_MAX, INTERMEDIATES_MAX, VerifyError, certificate_validity_s, issued_ms,
@@ -59,6 +59,7 @@ pub use self::verify::{
 use crate::env::Clock;
 use crate::file;
 use crate::id::{ClusterId, Identity, NodeName, Role};
+use crate::pki::{BACKDATE_S, RENEWED_DAYS};
 use crate::shutdown::Shutdown;
 use crate::threads::blocking;
 use crate::timestamp::rfc3339;
@@ -72,6 +73,8 @@ pub const FILE_BYTES_MAX: usize = 256 * 1024;
 /// Most authorities in one trust file; two during a change of authority.
 pub const AUTHORITIES_MAX: usize = 8;
 
+/// A certificate is renewed after this fraction of its lifetime: one seventh.
+const RENEW_PARTS: u64 = 7;
 /// The protocol that members speak: HTTP/2 and nothing else.
 const ALPN: &[u8] = b"h2";
 /// The protocol of scrapers, and of some callers of the store's HTTP API.
@@ -127,8 +130,7 @@ pub struct Tls {
     provider: Arc<CryptoProvider>,
     current: ArcSwap<Loaded>,
     revocations: Arc<Revocations>,
-    /// The authority that was replaced, whose machines may still reconnect.
-    returning: Arc<ReplacedCa>,
+    returning: Arc<Returning>,
     /// Is another certificate wanted before the usual time?
     is_wanted: AtomicBool,
     wanted: Notify,
@@ -137,7 +139,7 @@ pub struct Tls {
 }
 
 /// The parts that all sets of certificates of a process share.
-type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<ReplacedCa>);
+type Shared<'a> = (&'a Arc<Revocations>, &'a Arc<Returning>);
 
 /// One consistent set of certificates; never changed, only replaced.
 #[derive(Clone)]
@@ -145,6 +147,9 @@ struct Loaded {
     identity: Identity,
     not_before_s: u64,
     not_after_s: u64,
+    /// Start of the lifetime. A renewed certificate keeps its first `not_before_s`, so this is the time of its arrival.
+    /// For the one that the process started with, it is an early estimate.
+    since_s: u64,
     certified: Arc<CertifiedKey>,
     /// The certificates that `roots` was built from.
     authorities: Vec<CertificateDer<'static>>,
@@ -285,7 +290,7 @@ impl Tls {
     fn reload_locked(&self) -> Result<Reload, TlsError> {
         let check = self.check.as_deref();
         let shared = (&self.revocations, &self.returning);
-        let loaded = Loaded::read(&self.files, &self.identity.cluster, &self.clock, check, &self.provider, shared)?;
+        let mut loaded = Loaded::read(&self.files, &self.identity.cluster, &self.clock, check, &self.provider, shared)?;
         if loaded.identity != self.identity {
             return Err(TlsError::IdentityChanged { expected: self.identity.clone(), actual: loaded.identity });
         }
@@ -296,7 +301,9 @@ impl Tls {
             return Err(untimely);
         }
         loaded.publish();
+        loaded.since_s = self.current.load().since_s;
         if loaded.leaf() != self.current.load().leaf() {
+            loaded.since_s = self.clock.unix_ms() / 1000;
             // Before other threads see the new certificate, and may request another.
             self.is_wanted.store(false, Ordering::Relaxed);
         }
@@ -478,6 +485,7 @@ impl Loaded {
             identity,
             not_before_s,
             not_after_s,
+            since_s: (not_before_s + BACKDATE_S).min(not_after_s.saturating_sub(u64::from(RENEWED_DAYS) * 24 * 3600)),
             members,
             authority,
             scrapers: server(Port::Scrapers)?,
@@ -494,8 +502,8 @@ impl Loaded {
         let path = files.cert.clone();
         let mend = match self.identity.role {
             Role::Edge => format!(
-                "if the authority does not renew it, which it can for 30 days, make a token with `cinnabar machine \
-                 token {}`, then run `cinnabar edge enrol --again` here",
+                "if the authority does not renew it, which it can for `lifetimes.grace_days`, make a token with \
+                 `cinnabar machine token {}`, then run `cinnabar edge enrol --again` here",
                 self.identity.name
             ),
             Role::Authority => "the authority renews it by itself within ten minutes, or logs why it cannot".to_owned(),
@@ -506,6 +514,11 @@ impl Loaded {
             ),
         };
         Some(TlsError::Untimely { path, mend, source })
+    }
+
+    /// Time of the next renewal, in seconds since 1970.
+    fn due_s(&self) -> u64 {
+        self.since_s + self.not_after_s.saturating_sub(self.since_s) / RENEW_PARTS
     }
 
     fn leaf(&self) -> &CertificateDer<'static> {

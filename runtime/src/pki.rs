@@ -22,7 +22,7 @@ use x509_parser::pem::Pem;
 use x509_parser::prelude::X509Certificate;
 use zeroize::Zeroizing;
 
-pub use self::renewal::{RENEWED_AFTER_END, RENEWED_DAYS, RENEWING_ROLES, SCRAPER_DAYS};
+pub use self::renewal::{Lifetimes, RENEWED_DAYS, RENEWING_ROLES};
 pub use self::request::{CertificateRequest, NewKey, REQUEST_BYTES_MAX};
 pub use self::successor::{check_successor, is_issued_by};
 use crate::env::{Rng, RngError};

@@ -14,6 +14,8 @@ const READERS: &[Role] = &Role::MEMBERS;
 const WRITERS: &[Role] = &[Role::Authority, Role::Operator, Role::Service];
 const PUBLISHERS: &[Role] = &[Role::Operator, Role::Service];
 const TAILERS: &[Role] = &[Role::Voter, Role::Replica, Role::Edge, Role::Authority];
+/// Nodes, and those who make backups.
+const COPIERS: &[Role] = &[Role::Voter, Role::Replica, Role::Edge, Role::Authority, Role::Operator];
 /// Voters forward operators' calls to the leader, which accepts them only from members (`server/cluster.rs`).
 const OPERATORS: &[Role] = &[Role::Voter, Role::Operator];
 const VOTERS: &[Role] = &[Role::Voter];
@@ -35,7 +37,7 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.kv.v1.Namespaces/History", READERS, true),
     rule("/cinnabar.kv.v1.Namespaces/Diff", READERS, true),
     rule("/cinnabar.kv.v1.Replication/Tail", TAILERS, false),
-    rule("/cinnabar.kv.v1.Replication/Snapshot", &[Role::Voter, Role::Replica, Role::Edge, Role::Operator], false),
+    rule("/cinnabar.kv.v1.Replication/Snapshot", COPIERS, false),
     rule("/cinnabar.kv.v1.Replication/ReadRecord", &[Role::Voter, Role::Replica, Role::Edge], false),
     rule("/cinnabar.kv.v1.Replication/History", READERS, false),
     rule("/cinnabar.kv.v1.Cluster/Init", &[Role::Operator], false),

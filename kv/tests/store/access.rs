@@ -69,7 +69,7 @@ fn the_table_matches_the_specified_permissions() {
             ("/cinnabar.kv.v1.Namespaces", "Publish" | "Rollback") => (&[Operator, Service], false),
             ("/cinnabar.kv.v1.Namespaces", _) => (&[Voter, Replica, Edge, Authority, Operator, Service], true),
             ("/cinnabar.kv.v1.Replication", "Tail") => (&[Voter, Replica, Edge, Authority], false),
-            ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Operator], false),
+            ("/cinnabar.kv.v1.Replication", "Snapshot") => (&[Voter, Replica, Edge, Authority, Operator], false),
             ("/cinnabar.kv.v1.Replication", "ReadRecord") => (&[Voter, Replica, Edge], false),
             ("/cinnabar.kv.v1.Replication", "History") => {
                 (&[Voter, Replica, Edge, Authority, Operator, Service], false)

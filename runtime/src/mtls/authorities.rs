@@ -104,7 +104,7 @@ impl Tls {
             let roots = Roots::new(&[CertificateDer::from(der.to_vec())], self.identity.cluster.clone(), algorithms);
             roots.map(|roots| Arc::new((roots, is_known))).map_err(|(_, error)| error)
         });
-        self.returning.0.store(returning.transpose()?);
+        self.returning.replaced_ca.store(returning.transpose()?);
         Ok(())
     }
 }

@@ -19,12 +19,14 @@ use tower::service_fn;
 use super::io::RevocableIo;
 use super::verify::peer_of;
 use super::{HANDSHAKE_TIMEOUT, Loaded, Tls};
-use crate::env::{BoxIo, DIAL_TIMEOUT, Net};
+use crate::env::{BoxIo, DIAL_TIMEOUT, Net, first_connection};
 use crate::id::{NodeName, Role};
 use crate::local;
 
 /// Longest a channel waits for a connection: dial and handshake together.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(8);
+/// Head start of one address of a channel before the next one is tried, too.
+const STAGGER: Duration = Duration::from_secs(1);
 /// Silence after which an HTTP/2 ping is sent, also while no request is open: a dead path is found before it is needed.
 pub const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Longest wait for the answer to that ping before the connection is given up.
@@ -42,7 +44,8 @@ pub type ClientIo = RevocableIo<TlsStream<BoxIo>>;
 
 impl Tls {
     /// A channel to `host:port` that connects when first used and again whenever the connection is lost. The server
-    /// must have one of `accept_roles` and, if given, exactly this `name`.
+    /// must have one of `accept_roles` and, if given, exactly this `name`. Of several addresses, separated by commas,
+    /// each connection uses the first one that answers.
     pub fn channel(
         self: &Arc<Self>,
         address: &str,
@@ -54,8 +57,12 @@ impl Tls {
         endpoint().connect_with_connector_lazy(service_fn(move |_: Uri| {
             let (tls, address, name, net) = (Arc::clone(&tls), Arc::clone(&address), name.clone(), Arc::clone(&net));
             async move {
-                let connected = tls.connect(&address, accept_roles, name, &*net).await;
-                connected.map(TokioIo::new).map_err(|error| tls.explain(&address, error))
+                let mut attempts = Vec::new();
+                for address in address.split(',').map(str::trim) {
+                    let (tls, connect) = (&tls, tls.connect(address, accept_roles, name.clone(), &*net));
+                    attempts.push(async move { connect.await.map_err(|error| tls.explain(address, error)) });
+                }
+                first_connection(attempts, STAGGER).await.map(TokioIo::new)
             }
         }))
     }

@@ -1,11 +1,12 @@
 //! Certificates that are renewed: by their process, or by an operator's command.
 //!
-//! Flow: [`Tls::keep_renewed`] asks an authority for another certificate once less than [`LEFT_MIN`] is left. It is for
+//! Flow: [`Tls::keep_renewed`] asks an authority for another certificate after a seventh of the lifetime. It is for
 //! the same key, so that one file changes in one step ([`Tls::install`]).
 //! Invariant: a certificate that cannot be used never takes the place of one that can.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tonic::Status;
@@ -23,8 +24,6 @@ use crate::proto::{RenewCertificateRequest, TrustRequest, TrustResponse};
 use crate::shutdown::Shutdown;
 use crate::threads::blocking;
 
-/// A certificate is renewed once it is valid for less than this: daily, since it lasts 7 days.
-pub const LEFT_MIN: Duration = Duration::from_secs(6 * 24 * 3600);
 /// Longest that an authority may take to answer.
 const CALL_MAX: Duration = Duration::from_secs(30);
 /// Interval at which the certificate is checked.
@@ -98,7 +97,12 @@ impl Tls {
     /// Is our certificate due for renewal?
     #[must_use]
     pub fn is_due(&self) -> bool {
-        self.is_wanted() || self.not_after_s() < self.clock.unix_ms() / 1000 + LEFT_MIN.as_secs()
+        self.is_wanted() || self.current.load().due_s() < self.clock.unix_ms() / 1000
+    }
+
+    /// Sets the time after its expiry in which a node's certificate is accepted at the authority's port, for renewal.
+    pub fn set_grace(&self, grace: Duration) {
+        self.returning.grace_s.store(grace.as_secs(), Ordering::Relaxed);
     }
 
     /// The request for another certificate of our key. Reads a file.

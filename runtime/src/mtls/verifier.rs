@@ -1,10 +1,11 @@
 //! The certificate verifier that rustls calls in a handshake, on both sides.
 //!
 //! Flow: [`PeerVerifier`] checks the chain, then role and name, then revocations. At the authority's port it also
-//! accepts known machines of a [`ReplacedCa`]; revoked machines, which are only told that they are revoked; and nodes
-//! whose certificate has expired lately, which may only renew it.
+//! accepts revoked machines, which are only told that they are revoked, and [`Returning`] ones: known machines of a
+//! replaced CA, and nodes whose certificate has expired lately, which may only renew it.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use arc_swap::ArcSwapOption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -16,21 +17,32 @@ use rustls::{DigitallySignedStruct, DistinguishedName, PeerMisbehaved, Signature
 use super::revocations::Revocations;
 use super::verify::{Accept, Purpose, Roots, certificate_validity_s, seconds};
 use crate::id::{Identity, Role};
-use crate::pki::{RENEWED_AFTER_END, RENEWING_ROLES};
+use crate::pki::{Lifetimes, RENEWING_ROLES};
 
 /// Does a machine have the key of this certificate, DER? The name is not sufficient: anyone with the replaced
 /// authority's key can issue certificates with any name.
 pub type IsKnown = dyn Fn(&Identity, &[u8]) -> bool + Send + Sync;
 
-/// An authority that was replaced, for as long as machines may reconnect with its certificates.
-#[derive(Default, derive_more::Debug)]
-#[debug("Returning({})", self.0.load().is_some())]
-pub(super) struct ReplacedCa(pub(super) ArcSwapOption<(Roots, Arc<IsKnown>)>);
+/// Rules of the authority's port for nodes that were offline for long.
+#[derive(derive_more::Debug)]
+#[debug("Returning({})", self.replaced_ca.load().is_some())]
+pub(super) struct Returning {
+    /// An authority that was replaced, for as long as machines may reconnect with its certificates.
+    pub(super) replaced_ca: ArcSwapOption<(Roots, Arc<IsKnown>)>,
+    /// Seconds after its expiry in which a node's certificate is accepted.
+    pub(super) grace_s: AtomicU64,
+}
 
-impl ReplacedCa {
-    /// The edge machine that has this certificate of that authority.
+impl Default for Returning {
+    fn default() -> Self {
+        Self { replaced_ca: ArcSwapOption::empty(), grace_s: Lifetimes::default().grace().as_secs().into() }
+    }
+}
+
+impl Returning {
+    /// The edge machine that has this certificate of the replaced authority.
     pub(super) fn identify(&self, leaf: &CertificateDer<'_>, now: UnixTime) -> Option<Identity> {
-        let returning = self.0.load_full()?;
+        let returning = self.replaced_ca.load_full()?;
         let (roots, is_known) = &*returning;
         let found = roots.verify(leaf, &[], Purpose::Client, now).ok()?;
         (found.role == Role::Edge && is_known(&found, leaf.as_ref())).then_some(found)
@@ -43,8 +55,8 @@ pub(super) struct PeerVerifier {
     pub(super) roots: Roots,
     pub(super) accept: Accept,
     pub(super) revocations: Arc<Revocations>,
-    /// Edge machines of an authority that was replaced; only at the authority's port.
-    pub(super) returning: Option<Arc<ReplacedCa>>,
+    /// Only at the authority's port.
+    pub(super) returning: Option<Arc<Returning>>,
 }
 
 impl PeerVerifier {
@@ -57,7 +69,7 @@ impl PeerVerifier {
     fn renewable(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>], now: UnixTime) -> Option<Identity> {
         let (_, last_s) = certificate_validity_s(leaf).ok()?;
         let expired_s = now.as_secs().checked_sub(last_s)?;
-        if !(1..=RENEWED_AFTER_END.as_secs()).contains(&expired_s) {
+        if !(1..=self.returning.as_ref()?.grace_s.load(Ordering::Relaxed)).contains(&expired_s) {
             return None;
         }
         let identity = self.roots.unexpired(now).verify(leaf, chain, Purpose::Client, seconds(last_s)).ok()?;
@@ -72,9 +84,8 @@ impl PeerVerifier {
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
         let is_authority_port = self.returning.is_some();
-        let identity = self.roots.verify(leaf, intermediates, purpose, now).or_else(|error| {
-            is_authority_port.then(|| self.renewable(leaf, intermediates, now)).flatten().ok_or(error)
-        })?;
+        let verified = self.roots.verify(leaf, intermediates, purpose, now);
+        let identity = verified.or_else(|error| self.renewable(leaf, intermediates, now).ok_or(error))?;
         self.accept.check(&identity)?;
         if is_authority_port && self.revocations.is_revoked_machine(&identity) {
             return Ok(());

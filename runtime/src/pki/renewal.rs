@@ -6,6 +6,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
@@ -13,20 +14,66 @@ use super::{CertificateAuthority, CertificateRequest, PkiError, San, Validity};
 use crate::env::Rng;
 use crate::id::{Identity, Role};
 
-/// Days that a renewed certificate lasts.
+/// Default lifetime of a certificate that its process renews, in days.
 pub const RENEWED_DAYS: u32 = 7;
-/// Days that a scraper's lasts: no process of ours renews it.
-pub const SCRAPER_DAYS: u32 = 90;
-/// Days that an operator's lasts.
-const OPERATOR_DAYS: u32 = 30;
-/// Longest time after its expiry for which a certificate can be renewed.
-pub const RENEWED_AFTER_END: Duration = Duration::from_secs(30 * 24 * 3600);
 /// Roles that renew their own certificate also after its expiry. All others then need an operator.
 pub const RENEWING_ROLES: [Role; 3] = [Role::Voter, Role::Replica, Role::Edge];
 
+/// Lifetimes of the certificates that the issuer renews or gives to edge machines.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct Lifetimes {
+    /// Days for edge machines.
+    pub edge_days: u32,
+    /// Days for voters, replicas and authorities.
+    pub node_days: u32,
+    /// Days for services and provisioners.
+    pub service_days: u32,
+    /// Days for operators.
+    pub operator_days: u32,
+    /// Days for scrapers, whose certificates no process renews.
+    pub scraper_days: u32,
+    /// Days after its expiry in which a certificate can still be renewed; 0 for none.
+    pub grace_days: u32,
+}
+
+impl Default for Lifetimes {
+    fn default() -> Self {
+        let days = RENEWED_DAYS;
+        Self {
+            edge_days: days,
+            node_days: days,
+            service_days: days,
+            operator_days: 30,
+            scraper_days: 90,
+            grace_days: 30,
+        }
+    }
+}
+
+impl Lifetimes {
+    /// Lifetime of a role's certificates, in days.
+    #[must_use]
+    pub fn days(&self, role: Role) -> u32 {
+        match role {
+            Role::Edge => self.edge_days,
+            Role::Voter | Role::Replica | Role::Authority => self.node_days,
+            Role::Operator => self.operator_days,
+            Role::Scraper => self.scraper_days,
+            Role::Service | Role::Provisioner => self.service_days,
+        }
+    }
+
+    /// Time after its expiry in which a certificate can still be renewed.
+    #[must_use]
+    pub fn grace(&self) -> Duration {
+        Duration::from_secs(u64::from(self.grace_days) * 24 * 3600)
+    }
+}
+
 impl CertificateAuthority {
     /// Issues the certificate, PEM, that follows `old` (DER), which the caller has verified to be of `identity`. It
-    /// expires no earlier than the old one, and no later than the authority.
+    /// lasts for `days`, but expires no earlier than the old one, and no later than the authority.
     ///
     /// # Errors
     /// [`PkiError::Request`] for another key than the old certificate's; otherwise as [`CertificateAuthority::issue`].
@@ -35,6 +82,7 @@ impl CertificateAuthority {
         request: &CertificateRequest,
         identity: &Identity,
         old: &[u8],
+        days: u32,
         now_unix_ms: u64,
         rng: &dyn Rng,
     ) -> Result<String, PkiError> {
@@ -42,11 +90,6 @@ impl CertificateAuthority {
         if old.public_key().raw != request.public_key_der() {
             return Err(PkiError::Request("it is for another key than the certificate"));
         }
-        let days = match identity.role {
-            Role::Scraper => SCRAPER_DAYS,
-            Role::Operator => OPERATOR_DAYS,
-            _ => RENEWED_DAYS,
-        };
         let mut validity = Validity::days(days, now_unix_ms);
         let [first_s, last_s] = [old.validity().not_before, old.validity().not_after]
             .map(|time| u64::try_from(time.timestamp()).unwrap_or(0));
@@ -94,7 +137,8 @@ mod tests {
         for (role, days, end) in [("operator", 30, 31), ("operator", 365, 365), ("voter", 30, 30), ("voter", 7, 8)] {
             let identity: Identity = format!("spiffe://prod/{role}/a").parse().unwrap();
             let old = ca.issue(&identity, &[], Validity::days(days, NOW), &SystemRng).unwrap();
-            let new = ca.renew(&request(&old), &identity, &der(&old.certificate_pem), NOW + DAY_MS, &SystemRng);
+            let (leaf, usual) = (der(&old.certificate_pem), Lifetimes::default().days(identity.role));
+            let new = ca.renew(&request(&old), &identity, &leaf, usual, NOW + DAY_MS, &SystemRng);
             let new = der(&new.unwrap());
             let end_s = X509Certificate::from_der(&new).unwrap().1.validity().not_after.timestamp();
             assert_eq!(u64::try_from(end_s).unwrap(), (NOW + end * DAY_MS) / 1000, "{role}, {days} days");
@@ -110,7 +154,7 @@ mod tests {
         let mut last = der(&first.certificate_pem);
         for (day, end) in [(5, 12), (11, 18), (28, 30)] {
             let now = NOW + day * DAY_MS;
-            last = der(&ca.renew(&request(&first), &identity, &last, now, &SystemRng).unwrap());
+            last = der(&ca.renew(&request(&first), &identity, &last, 7, now, &SystemRng).unwrap());
             let (_, leaf) = X509Certificate::from_der(&last).unwrap();
             assert_eq!(names(&leaf, &identity), sans);
             let times = (leaf.validity().not_before.timestamp(), leaf.validity().not_after.timestamp());
@@ -118,7 +162,7 @@ mod tests {
             assert_eq!(times, (seconds(NOW - BACKDATE_S * 1000), seconds(NOW + end * DAY_MS)), "renewed on day {day}");
         }
         let other = ca.issue(&identity, &[], Validity::days(7, NOW), &SystemRng).unwrap();
-        let refused = ca.renew(&request(&other), &identity, &last, NOW, &SystemRng).unwrap_err();
+        let refused = ca.renew(&request(&other), &identity, &last, 7, NOW, &SystemRng).unwrap_err();
         assert!(matches!(refused, PkiError::Request(problem) if problem.contains("another key")));
     }
 }

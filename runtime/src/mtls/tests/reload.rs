@@ -174,7 +174,7 @@ async fn a_process_starts_on_a_certificate_that_ended_and_uses_its_renewal_witho
     let old = tls.certificate();
     let renew = |now_ms| {
         let request = CertificateRequest::from_bytes(&tls.renewal_request().unwrap()).unwrap();
-        pki.authority.renew(&request, tls.identity(), &old, now_ms, &SystemRng).unwrap()
+        pki.authority.renew(&request, tls.identity(), &old, 7, now_ms, &SystemRng).unwrap()
     };
     // One that has ended, too, does not take its place.
     assert!(matches!(tls.install(&renew(now() - 8 * DAY_MS)), Err(TlsError::Untimely { .. })));

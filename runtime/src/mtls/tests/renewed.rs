@@ -25,7 +25,7 @@ impl Renewal for Authority {
         let (identity, old) = (peer.identity.unwrap(), peer.certificate.unwrap());
         self.seen.send(old.to_vec()).unwrap();
         let request = CertificateRequest::from_bytes(&request.get_ref().certificate_request).unwrap();
-        let certificate_pem = self.ca.renew(&request, &identity, &old, now(), &SystemRng).unwrap();
+        let certificate_pem = self.ca.renew(&request, &identity, &old, 7, now(), &SystemRng).unwrap();
         Ok(Response::new(RenewCertificateResponse { certificate_pem }))
     }
 
@@ -88,6 +88,34 @@ async fn only_the_authority_accepts_an_expired_certificate_and_only_from_a_node_
             let mut stream = server.dial(attacker(&tls, Some(certified(&issued)))).await.unwrap();
             assert_eq!(echoes(&mut stream).await, may_renew && role == "authority", "{who} at the {role}");
         }
+    }
+}
+
+#[tokio::test]
+async fn the_authority_accepts_an_expired_certificate_for_the_time_that_is_set() {
+    let pki = Pki::new();
+    let tls = pki.tls("spiffe://prod/authority/a1");
+    let server = Server::start(&tls, AcceptorLimits::default());
+    for (grace_days, expired_days, may_renew) in [(90, 89, true), (90, 91, false), (0, 1, false)] {
+        tls.set_grace(Duration::from_millis(grace_days * DAY_MS));
+        let issued = pki.issue("spiffe://prod/voter/a", Validity::days(7, now() - (7 + expired_days) * DAY_MS));
+        let mut stream = server.dial(attacker(&tls, Some(certified(&issued)))).await.unwrap();
+        assert_eq!(echoes(&mut stream).await, may_renew, "{expired_days} of {grace_days} days");
+    }
+}
+
+#[test]
+fn a_renewed_certificate_is_due_after_a_seventh_of_its_lifetime() {
+    for days in [1, 7, 70] {
+        let pki = Pki::new();
+        let tls = pki.tls("spiffe://prod/voter/v1");
+        assert!(tls.is_due(), "one day is left, and the lifetime is not known yet");
+        let request = CertificateRequest::from_bytes(&tls.renewal_request().unwrap()).unwrap();
+        let renewed = pki.authority.renew(&request, tls.identity(), &tls.certificate(), days, now(), &SystemRng);
+        tls.install(&renewed.unwrap()).unwrap();
+        assert!(!tls.is_due(), "{days} days");
+        let due_hours = (tls.current.load().due_s() - now() / 1000 + 1800) / 3600;
+        assert_eq!(due_hours, u64::from(days) * 24 / 7, "{days} days");
     }
 }
 

@@ -120,7 +120,7 @@ fn a_renewal_request_stays_pending_until_the_certificate_changes() {
     assert!(tls.is_due() && tls.is_wanted(), "other authorities are no other certificate");
     tls.trust(&format!("{}{}", pki.authority.certificate_pem(), next.certificate_pem())).unwrap();
     let request = CertificateRequest::from_bytes(&tls.renewal_request().unwrap()).unwrap();
-    let renewed = next.renew(&request, tls.identity(), &tls.certificate(), now(), &SystemRng).unwrap();
+    let renewed = next.renew(&request, tls.identity(), &tls.certificate(), 7, now(), &SystemRng).unwrap();
     tls.install(&renewed).unwrap();
     assert!(!tls.is_due() && !tls.is_wanted());
 }
