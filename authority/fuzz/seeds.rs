@@ -10,7 +10,8 @@ use cinnabar_authority_api::enrolment::EnrolmentToken;
 use cinnabar_authority_api::records::{FORMAT, FORMAT_OLDEST, PolicyIdField, PolicyRef, TokenScope};
 use cinnabar_authority_api::{Generation, PolicyKeyVersion};
 use cinnabar_authority_core::customers::tokens::mint;
-use cinnabar_key_storage::calls::{CaAction, Call, VERSION};
+use cinnabar_key_storage::audit::mirror::Position;
+use cinnabar_key_storage::calls::{CaAction, Call, Exported, VERSION};
 use cinnabar_runtime::{Env, codec};
 
 use crate::bodies;
@@ -84,12 +85,16 @@ fn calls() -> Vec<Vec<u8>> {
         Call::MachineKey { machine: machine(), generation, public_key, attributes },
         Call::PolicyKey { generation, policy, public_key, ciphertext: vec![1; 9], why: "rotation".to_owned() },
         Call::DestroyGeneration { generation },
-        Call::CertifyMachine { machine: machine(), request: vec![2; 9] },
+        Call::CertifyMachine { machine: machine(), request: vec![2; 9], previous: vec![3; 9] },
         Call::RenewCertificate { certificate: vec![3; 9], request: vec![4; 9] },
         Call::TakeStore { store: "000102030405060708090a0b0c0d0e0f".parse().expect("a store's id") },
         Call::MakeCa { fresh: true },
         Call::UseCa { certificate_pem: "CERTIFICATE".to_owned(), action: CaAction::Use { keep_last: true } },
         Call::PublicKey { generation },
+        Call::Export(Exported::Generation(generation)),
+        Call::Import { wrapped: vec![6; 9], keep_next_ca: true, named: vec![(generation, public_key)] },
+        Call::ReadAudit(Position { segment: 1, offset: 9, tail: vec![7; 9] }),
+        Call::Login { id_token: "a.b.c".to_owned(), request: vec![5; 9] },
     ];
     assert!(calls.iter().map(Call::name).eq(Call::NAMES), "all of them");
     calls.iter().map(|call| codec::encode(VERSION, call)).collect()

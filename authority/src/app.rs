@@ -1,6 +1,7 @@
 //! The parts of the authority that its servers share, and the records that its store must have.
 
 pub mod reload;
+pub mod replication;
 pub mod restore;
 pub(crate) mod write_back;
 
@@ -20,6 +21,7 @@ use crate::customers::uploads::Uploads;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::RoundTrips;
 use crate::issuer::Issuer;
+use crate::peers::Peers;
 use crate::records::publisher::{Plan, Publisher};
 use crate::rotation::wrapping::Wrapping;
 
@@ -46,10 +48,16 @@ pub struct App {
     pub issuer: Arc<Issuer>,
     /// Wraps customers' keys again.
     pub wrapping: Arc<Wrapping>,
+    /// The other authorities.
+    pub peers: Arc<Peers>,
+    /// The state of the replication to them.
+    pub replication: Arc<replication::Replication>,
     /// The audit log.
     pub audit: Arc<Audit>,
     /// The inventory in use.
     pub inventory: Arc<ArcSwap<Inventory>>,
+    /// The digest of its files, as [`reload::Files::digest`].
+    pub(crate) inventory_digest: parking_lot::Mutex<String>,
     /// Round trips that machines reported.
     pub measured: Arc<ArcSwap<RoundTrips>>,
     /// This process's identity, and its mutual TLS.
@@ -61,6 +69,25 @@ pub struct App {
     pub(crate) conf: AuthorityConfig,
     /// Held during a reload of the inventory, so that only one runs at a time.
     pub(crate) reloading: tokio::sync::Mutex<()>,
+}
+
+impl App {
+    /// Does this process have a key that may sign records? One from an old backup may not.
+    pub fn can_sign(&self) -> bool {
+        self.publisher.signing_key(&self.publisher.record_index().read()).is_some()
+    }
+
+    /// The keys that the records need and that this host lacks, with the consequences; empty if it has all.
+    pub fn cannot_open(&self) -> String {
+        let missing = self.issuer.missing().into_iter();
+        let mut all: Vec<String> = missing
+            .map(|one| format!("generation {one}: no machine gets its key here, and no rotation starts"))
+            .collect();
+        if !self.can_sign() {
+            all.push("the present record-signing key: nothing can be changed here".to_owned());
+        }
+        all.join("; ")
+    }
 }
 
 /// Writes generation 1 and the schema into a store that lacks them. Also writes a changed schema if it is `confirmed`.

@@ -6,6 +6,8 @@
 
 pub mod hosts;
 pub mod plan;
+pub mod programs;
+pub mod prometheus;
 pub mod web;
 
 use std::fs::{self, DirBuilder, File};
@@ -25,9 +27,10 @@ use cinnabar_runtime::{Env, NodeName, ProcessError, Role, file};
 use clap::Args;
 use serde_json::{Value, json};
 
-use self::hosts::{HostDirectory, in_tree, machines, put};
-use self::plan::{Directory, Host, HostRole, MACHINES, OPERATORS, Plan, Port};
+use self::hosts::{HostDirectory, in_tree, machines, put, roles};
+use self::plan::{Directory, Host, HostRole, MACHINES, OPERATORS, PROMETHEUS, Plan};
 use self::web::{WEB_DAYS, WebCertificate};
+use crate::audit::AUDIT_FILE;
 
 /// An example plan.
 pub const EXAMPLE: &str = include_str!("bootstrap/example.toml");
@@ -35,6 +38,10 @@ pub const EXAMPLE: &str = include_str!("bootstrap/example.toml");
 const CERTIFICATE_DAYS: u32 = 30;
 /// The program that creates the system's keys; it is installed next to this one.
 const ISSUER: &str = "cinnabar-issuer";
+/// Validity of the certificate of Prometheus, in days: no process renews it.
+const SCRAPER_DAYS: u32 = 397;
+/// File that marks a directory whose cluster was not created yet.
+pub const NEW: &str = "new.cluster";
 /// The file with the remaining steps.
 const STEPS: &str = "next-steps";
 
@@ -80,7 +87,8 @@ pub fn run(command: &Bootstrap) -> Result<Value, ProcessError> {
     refuse_if_there(out)?;
     let draft = Draft::begin(out)?;
     System::make(&draft.path, &plan, command)?.write(&web).map_err(failed)?;
-    let steps = steps(&plan, out, web.ca_pem.is_some());
+    let steps = steps(&plan, path, out, web.ca_pem.is_some());
+    put(&draft.path.join(NEW), "", PUBLIC).map_err(failed)?;
     put(&draft.path.join(STEPS), &steps, PUBLIC).map_err(failed)?;
     draft.place()?;
     Ok(json!({
@@ -147,8 +155,7 @@ impl<'a> System<'a> {
         let other =
             command.system_passphrase_file.clone().map(|path| Source::File(path).read("the system secret keys"));
         let other = other.transpose().map_err(failed)?;
-        let host = plan.authority_host();
-        let dir = in_tree(&out.join(host.name().as_str()), &plan.path(host, Directory::State).join("authority"));
+        let dir = keys(out, plan, plan.authority_host());
         file::make_directory(dir.parent().unwrap_or(&dir), file::PASSABLE).map_err(failed)?;
         let mut subjects = Vec::new();
         for host in plan.hosts() {
@@ -157,11 +164,13 @@ impl<'a> System<'a> {
         for name in plan.operators() {
             subjects.push((Role::Operator, name.clone(), None));
         }
+        subjects.push((Role::Scraper, PROMETHEUS.parse().map_err(failed)?, None));
         // Stock TLS clients compare the address that they dial with the certificate.
         let spec = |(role, name, address): (Role, NodeName, Option<&str>)| {
             let ip = address.and_then(|address| address.parse::<std::net::IpAddr>().ok());
             let dns = Vec::from_iter(address.filter(|_| ip.is_none()).map(str::to_owned));
-            CertificateSpec { role, name, dns, ip: Vec::from_iter(ip), days: CERTIFICATE_DAYS }
+            let days = if role == Role::Scraper { SCRAPER_DAYS } else { CERTIFICATE_DAYS };
+            CertificateSpec { role, name, dns, ip: Vec::from_iter(ip), days }
         };
         let creation = Creation {
             cluster: plan.cluster.clone(),
@@ -172,6 +181,9 @@ impl<'a> System<'a> {
             certificates: subjects.into_iter().map(spec).collect(),
         };
         let issued = create(&creation).map_err(|error| failed(format!("{ISSUER}: {error}")))?;
+        for standby in plan.with(HostRole::Authority).skip(1) {
+            copy_keys(&creation.dir, &keys(out, plan, standby)).map_err(failed)?;
+        }
         Ok(Self { out, plan, certificates: creation.certificates.into_iter().zip(issued).collect() })
     }
 
@@ -187,48 +199,64 @@ impl<'a> System<'a> {
         for name in self.plan.operators() {
             self.write_operator(name)?;
         }
+        let (directory, name) = (self.out.join(PROMETHEUS), PROMETHEUS.parse().map_err(|_| "invalid name")?);
+        put_certificate(&directory, "scraper", self.issued(Role::Scraper, &name)?)?;
+        prometheus::write(self.plan, &directory)?;
         machines(self.plan, self.out, web)
     }
 
     fn write_host(&self, host: &Host, web: &WebCertificate) -> Result<(), String> {
         let directory = HostDirectory { plan: self.plan, host, directory: self.out.join(host.name().as_str()) };
-        let roles = roles(host);
-        for (_, role) in &roles {
-            directory.add(*role, self.issued(*role, host.name())?)?;
+        for (_, role) in roles(host) {
+            directory.add(role, self.issued(role, host.name())?)?;
         }
         if host.has(HostRole::Authority) {
             directory.add_authority(web)?;
         }
-        directory.finish(&roles.iter().map(|(role, _)| *role).collect::<Vec<_>>())
+        directory.finish()
     }
 
     /// Writes a directory for `CINNABAR_HOME`: a certificate, and the context that uses it.
     fn write_operator(&self, name: &NodeName) -> Result<(), String> {
         let (plan, directory) = (self.plan, self.out.join(OPERATORS).join(name.as_str()));
-        let issued = self.issued(Role::Operator, name)?;
-        put(&directory.join("ca.pem"), &issued.ca, PUBLIC)?;
-        put(&directory.join("operator.pem"), &issued.certificate, PUBLIC)?;
-        put(&directory.join("operator.key"), issued.key.expose(), PRIVATE)?;
-        let voters = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter));
-        let replicas = plan.with(HostRole::Replica).map(|host| plan.at(host, Port::Replica));
-        let context = json!({
-            "server": voters.chain(replicas).collect::<Vec<_>>().join(","),
-            "authority": plan.at(plan.authority_host(), Port::Authority),
-            "ca": "ca.pem",
-            "cert": "operator.pem",
-            "key": "operator.key",
-        });
+        put_certificate(&directory, "operator", self.issued(Role::Operator, name)?)?;
+        let mut context = json!({ "ca": "ca.pem", "cert": "operator.pem", "key": "operator.key" });
+        for (field, addresses) in plan.context() {
+            context[field] = addresses.into();
+        }
         let cluster = plan.cluster.as_str();
         let contexts = json!({ "current": cluster, "contexts": { cluster: context } });
         put(&directory.join("contexts.json"), format!("{contexts:#}\n"), PRIVATE)
     }
 }
 
-/// The roles in which a host needs a certificate.
-fn roles(host: &Host) -> Vec<(HostRole, Role)> {
-    let all =
-        [(HostRole::Authority, Role::Authority), (HostRole::Voter, Role::Voter), (HostRole::Replica, Role::Replica)];
-    all.into_iter().filter(|(role, _)| host.has(*role)).collect()
+fn put_certificate(directory: &Path, name: &str, issued: &IssuedPem) -> Result<(), String> {
+    put(&directory.join("ca.pem"), &issued.ca, PUBLIC)?;
+    put(&directory.join(format!("{name}.pem")), &issued.certificate, PUBLIC)?;
+    put(&directory.join(format!("{name}.key")), issued.key.expose(), PRIVATE)
+}
+
+/// The sealed keys of an authority's host, in the new directory.
+pub fn keys(out: &Path, plan: &Plan, host: &Host) -> PathBuf {
+    in_tree(&out.join(host.name().as_str()), &plan.path(host, Directory::State).join("authority"))
+}
+
+/// Copies a new system's sealed keys and public files for another authority, which begins its own audit logs.
+///
+/// # Errors
+/// Errors of the operating system.
+pub fn copy_keys(from: &Path, to: &Path) -> io::Result<()> {
+    file::make_directory(to, 0o711)?;
+    for process in ["issuer", "serve"] {
+        file::make_directory(&to.join(process), 0o700)?;
+        for entry in fs::read_dir(from.join(process))? {
+            let entry = entry?;
+            if entry.file_name() != AUDIT_FILE {
+                fs::copy(entry.path(), to.join(process).join(entry.file_name()))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Runs the issuer's program, which prints its own errors.
@@ -242,22 +270,17 @@ fn create(creation: &Creation) -> io::Result<Vec<IssuedPem>> {
 }
 
 /// The remaining steps, as commands that can be copied.
-fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
-    let whole = std::path::absolute(out).unwrap_or_else(|_| out.to_owned());
-    let whole = whole.to_string_lossy().replace('\'', r"'\''");
+fn steps(plan: &Plan, path: &Path, out: &Path, has_own_ca: bool) -> String {
+    let [path, whole] = [path, out].map(|path| {
+        let whole = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+        whole.to_string_lossy().replace('\'', r"'\''")
+    });
     let first = &plan.operators()[0];
     let mut text = format!("Next steps, in the new directory:\n     cd '{whole}'\n");
-    text += "1. Install the hosts. They need the package `cinnabar`; the authority also needs `cinnabar-authority`.\n";
-    for host in plan.hosts() {
-        let (name, address) = (host.name(), host.address());
-        let target = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-        text += &format!("     scp -rp {name} 'root@{target}:' && ssh -t root@{address} sh {name}/install\n");
-    }
-    let voters: Vec<String> = plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter)).collect();
-    text += &format!(
-        "2. Create the cluster as operator {first}.\n     export CINNABAR_HOME=\"$PWD/{OPERATORS}/{first}\"\n"
-    );
-    text += &format!("     cinnabar cluster init {}\n     cinnabar status\n", voters.join(" "));
+    text += "1. Install the hosts over SSH. They need the package `cinnabar`; authorities also `cinnabar-authority`.\n";
+    text += &format!("     cinnabar-authority apply '{path}' --dir .\n");
+    text += &format!("2. Look at the cluster as operator {first}.\n");
+    text += &format!("     export CINNABAR_HOME=\"$PWD/{OPERATORS}/{first}\"\n     cinnabar status\n");
     let host = plan.authority_host();
     let keys = plan.path(host, Directory::State).join("authority");
     let machine = plan.inventory().machine.first().map_or("MACHINE".to_owned(), |machine| machine.id.to_string());
@@ -266,9 +289,8 @@ fn steps(plan: &Plan, out: &Path, has_own_ca: bool) -> String {
     text += &format!("     cinnabar machine token {machine} > {machine}.token\n");
     text += &format!("     scp -rp {MACHINES} {machine}.token root@{machine}:\n");
     text += &format!("     ssh root@{machine} sh {MACHINES}/install {machine}.token\n");
-    text += &format!(
-        "Give each operator their directory from `{OPERATORS}`, then delete this copy: it contains private keys.\n"
-    );
+    text += &format!("4. Start Prometheus with {PROMETHEUS}/prometheus.yml.\n");
+    text += &format!("Move each other operator's directory from `{OPERATORS}` to its owner: it has a private key.\n");
     if has_own_ca {
         let url = plan.url();
         text += &format!("Customers trust {url} by {MACHINES}/authority-ca.pem, which is valid for {WEB_DAYS} days.\n");
@@ -281,17 +303,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_steps_keep_file_modes_and_quote_directories_and_ipv6_addresses() {
+    fn the_steps_keep_file_modes_and_quote_directories() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("plan.toml");
-        fs::write(&path, EXAMPLE.replace("core-2.example.com", "2001:db8::2")).unwrap();
-        let text = steps(&Plan::read(&path).unwrap(), Path::new("/bob's hosts"), false);
-        for command in [
-            r"cd '/bob'\''s hosts'",
-            "scp -rp core-1 'root@core-1.example.com:' ",
-            "scp -rp core-2 'root@[2001:db8::2]:' && ssh -t root@2001:db8::2 ",
-            "scp -rp machines ",
-        ] {
+        fs::write(&path, EXAMPLE).unwrap();
+        let text = steps(&Plan::read(&path).unwrap(), Path::new("/a plan"), Path::new("/bob's hosts"), false);
+        for command in [r"cd '/bob'\''s hosts'", "apply '/a plan' --dir .", "scp -rp machines "] {
             assert!(text.contains(command), "{command}: {text}");
         }
     }

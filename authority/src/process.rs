@@ -6,13 +6,15 @@
 
 pub mod gauges;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use axum::Router;
 use cinnabar_abe::SecretBytes;
 use cinnabar_abe::signature::RecordSigningKey;
+use cinnabar_authority_api::client::AUTHORITIES_MAX;
+use cinnabar_authority_api::report::is_address;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{Schema, Verifier};
 use cinnabar_key_storage::control::{Answer, Control, Handler, IssuedPem, Request};
@@ -36,6 +38,7 @@ use tower::util::MapRequest;
 
 use crate::acme::{self, Acme};
 use crate::app::reload::{Files, catch_up, reload_and_log};
+use crate::app::replication::Replication;
 use crate::app::restore::Restore;
 use crate::app::{App, Build, put_what_is_missing};
 use crate::audit::{Audit, actions};
@@ -48,7 +51,6 @@ use crate::customers::uploads::certificates::{requests, undo};
 use crate::customers::uploads::former;
 use crate::customers::zones::Zones;
 use crate::fleet::format;
-use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::RoundTrips;
 use crate::fleet::reports::{Reports, Sharing};
 use crate::issuer::Issuer;
@@ -60,8 +62,9 @@ use crate::limits::{
 use crate::machines::heal::Healer;
 use crate::machines::{self, Machines};
 use crate::metrics;
+use crate::peers::Peers;
 use crate::records::follow::{Follower, Progress};
-use crate::records::publisher::Publisher;
+use crate::records::publisher::{PublishError, Publisher};
 use crate::records::record_index::RecordIndex;
 use crate::records::signers::Signers;
 use crate::records::store_guard::StoreGuard;
@@ -71,9 +74,11 @@ use crate::rotation::cluster_ca::{self, ClusterCa};
 use crate::rotation::restriction::Restrictions;
 use crate::rotation::wrapping::Wrapping;
 use crate::server::access::{self, guard};
+use crate::server::barrier::Barrier;
 use crate::server::connections::Connections;
 use crate::server::https::{self, Https, HttpsFiles};
 use crate::server::machine_service::MachineService;
+use crate::server::peer_service::PeerService;
 use crate::server::renewal::Renewals;
 use crate::server::{self, Administration, Api, startup};
 use crate::watch::Watch;
@@ -105,9 +110,7 @@ pub async fn serve(
     telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
     memory::protect().log();
     memory::use_small_pages();
-    if conf.voters.is_empty() || conf.voters.len() > VOTERS_MAX {
-        return Err(config(format!("voters: name 1 to {VOTERS_MAX}")));
-    }
+    check(&conf)?;
     let mut hangup = Hangup::new().map_err(failed)?;
     let asked = Shutdown::from_signals().map_err(failed)?;
     let shutdown = Shutdown::new();
@@ -117,10 +120,11 @@ pub async fn serve(
     if tls.identity().role != Role::Authority {
         return Err(config(format!("tls.cert belongs to {}; role authority is needed", tls.identity())));
     }
-    let Files { schema, inventory, .. } = Files::at_start(&conf)?;
+    let files = Files::at_start(&conf)?;
+    let schema = files.schema.clone();
     let customers =
         SILENT_CONNECTIONS_MAX + NEW_CONNECTIONS_MAX + AUTHENTICATED_CONNECTIONS_MAX + ENDING_CONNECTIONS_MAX;
-    let machines = machines_port(inventory.machines().count(), conf.handshakes_per_source);
+    let machines = machines_port(files.inventory.machines().count(), conf.handshakes_per_source);
     descriptors::raise(machines.descriptors() + customers);
     let local = open_local(&conf, &env)?;
     let records = local.key_storage.records(Opener::Passphrase(&passphrase)).map_err(failed)?;
@@ -145,21 +149,36 @@ pub async fn serve(
     if let Some(https) = https.clone() {
         shutdown.spawn(https.watch(shutdown.clone()));
     }
-    let app = assemble(conf, local, tls, inventory, records, guard, build.record_format)?;
+    let serving_app = local.app.clone();
+    let app = assemble(conf, local, tls, files, records, guard, build.record_format)?;
     show(&app);
     let progress = follow(&app, &shutdown);
     check_health(&app, &health, progress.clone());
     // From here on it may wait for the store without a time limit.
-    systemd::serving(health);
+    systemd::serving(health.clone());
     let done = asked.run_or_stop(bootstrap(&app, &schema, progress.clone())).await;
     let Some(()) = done.transpose()? else { return finish(shutdown).await };
-    spawn_watchers(&app, progress.clone(), &shutdown);
+    spawn_watchers(&app, &health, progress.clone(), &shutdown);
+    let _ = serving_app.set(Arc::downgrade(&app));
     let Some(()) = asked.run_or_stop(prepare(&app)).await else { return finish(shutdown).await };
     serve_callers(&app, ca, renewals, ports, progress, &shutdown)?;
     let _ = serving.send_replace(Ok(String::new()));
     tracing::info!(version = build.version, cluster = %app.conf.cluster, "the authority is serving");
     until_asked(&app, &asked, &mut hangup, https).await;
     finish(shutdown).await
+}
+
+fn check(conf: &AuthorityConfig) -> Result<(), ProcessError> {
+    if conf.voters.is_empty() || conf.voters.len() > VOTERS_MAX {
+        return Err(config(format!("voters: name 1 to {VOTERS_MAX}")));
+    }
+    if conf.peers.len() >= AUTHORITIES_MAX || !conf.peers.iter().all(|peer| is_address(peer) && !peer.contains(',')) {
+        return Err(config(format!(
+            "peers: name at most {} other authorities, each as host:port",
+            AUTHORITIES_MAX - 1
+        )));
+    }
+    Ok(())
 }
 
 /// Waits for the store, and writes the records that it lacks.
@@ -194,7 +213,7 @@ fn open_local(conf: &AuthorityConfig, env: &Env) -> Result<Local, ProcessError> 
             "data_dir: the issuer's keys are here: name the directory `serve` that `cinnabar-issuer init` made";
         return Err(config(problem));
     }
-    Ok(Local { key_storage, audit, issuer: Arc::new(Remote::new(&conf.issuer)), env: env.clone() })
+    Ok(Local { key_storage, audit, issuer: Arc::new(Remote::new(&conf.issuer)), env: env.clone(), app: Arc::default() })
 }
 
 /// Serves probes and metrics: to this machine, and to scrapers on other machines.
@@ -234,11 +253,24 @@ async fn prepare(app: &Arc<App>) {
     catch_up(app).await;
 }
 
-/// Signs heads, destroys unused policy keys, restores missing records and updates the gauges, until the shutdown.
-fn spawn_watchers(app: &Arc<App>, progress: watch::Receiver<Option<Progress>>, shutdown: &Shutdown) {
+/// Follows the other authorities, signs heads, destroys unused policy keys, restores missing records and updates the
+/// gauges, until the shutdown.
+fn spawn_watchers(app: &Arc<App>, health: &Health, progress: watch::Receiver<Option<Progress>>, shutdown: &Shutdown) {
+    let (replication, peers) = (app.replication.clone(), app.peers.clone());
+    // Remarks only: a standby serves callers like the leader, and so does an authority whose peers fail.
+    health.check_ready("leader", move || Ok(role(&peers).to_owned()));
+    health.check_ready("peers", move || Ok(replication.problems().join(" ")));
+    let own = Arc::downgrade(app);
+    health.check_ready("record_key", move || match own.upgrade() {
+        Some(app) if !app.can_sign() => Err(PublishError::SignerEnded.to_string()),
+        _ => Ok(String::new()),
+    });
+    let own = app.clone();
+    until_shutdown(shutdown, async move { own.replication.run(&own).await });
     let retirement = Retirement::new(app.publisher.clone(), app.audit.clone(), app.env.clone());
     let retired = retirement.run(progress.clone());
-    let signed = head::run(app.publisher.clone(), progress, app.env.clone());
+    let (publisher, env) = (app.publisher.clone(), app.env.clone());
+    let signed = app.peers.clone().while_leader(move || head::run(publisher.clone(), progress.clone(), env.clone()));
     let (publisher, audit) = (app.publisher.clone(), app.audit.clone());
     let healer = Healer { publisher, audit, inventory: app.inventory.clone(), clock: app.env.clock.clone() };
     let healed = healer.run();
@@ -257,16 +289,20 @@ fn spawn_watchers(app: &Arc<App>, progress: watch::Receiver<Option<Progress>>, s
     });
 }
 
+fn role(peers: &Peers) -> &'static str {
+    if peers.is_leader() { "leader" } else { "standby" }
+}
+
 fn assemble(
     conf: AuthorityConfig,
     local: Local,
     tls: Arc<Tls>,
-    inventory: Inventory,
+    Files { inventory, digest, .. }: Files,
     records: RecordSigningKey,
     guard: Arc<StoreGuard>,
     record_format: u8,
 ) -> Result<Arc<App>, ProcessError> {
-    let (Local { key_storage, audit, issuer: keys, env }, cores) = (local, cores());
+    let (Local { key_storage, audit, issuer: keys, env, .. }, cores) = (local, cores());
     let cluster = conf.cluster.clone();
     let target = Target::Tcp { addresses: conf.voters.clone(), tls: tls.clone(), roles: VOTER_ROLES };
     let client = Client::new(ClientConfig { target, env: env.clone(), deadline: STORE_DEADLINE }).map_err(failed)?;
@@ -276,8 +312,8 @@ fn assemble(
     let publisher = Publisher::new(client, record_index.clone(), cluster.clone(), records, env.clone()).guarded(guard);
     let publisher = Arc::new(publisher);
     // The records may name this key already, if an earlier start was interrupted.
-    if let Some(next) = key_storage.next_records().map_err(failed)? {
-        publisher.add_record_key(Arc::new(next));
+    for next in [key_storage.next_records(), key_storage.offered_records()] {
+        next.map_err(failed)?.into_iter().for_each(|next| publisher.add_record_key(Arc::new(next)));
     }
     let (inventory, measured) = (Arc::new(ArcSwap::from_pointee(inventory)), Arc::<ArcSwap<RoundTrips>>::default());
     let (rng, seen) = (env.rng.clone(), measured.clone());
@@ -301,8 +337,11 @@ fn assemble(
         key_storage,
         issuer,
         wrapping,
+        peers: Arc::new(Peers::new(&conf.peers, &process_name(&conf), &tls, &env)),
+        replication: Arc::<Replication>::default(),
         audit,
         inventory,
+        inventory_digest: digest.into(),
         measured,
         tls,
         env,
@@ -359,6 +398,7 @@ fn with_grpc(router: Router, grpc: Routes) -> Router {
     let calls =
         MapRequest::new(calls, |request| server::browser::without_identity(request).map(tonic::body::Body::new));
     let router = router.route_service("/cinnabar.authority.v1.Machine/{call}", calls.clone());
+    let router = router.route_service("/cinnabar.authority.v1.Peer/{call}", calls.clone());
     router.route_service("/cinnabar.authority.v1.Renewal/{call}", calls)
 }
 
@@ -380,7 +420,7 @@ fn serve_callers(
     let sharing = Sharing::new(&process, app.publisher.clone(), reports.clone(), app.env.clock.clone());
     until_shutdown(shutdown, sharing.run());
     let rotations = Rotations::new(&process, app.issuer.clone(), reports.clone(), app.inventory.clone());
-    let rotations = Arc::new(rotations);
+    let rotations = Arc::new(rotations.with_peers(app.peers.clone()));
     until_shutdown(shutdown, rotations.clone().run());
     let machines = Machines::new(machines::Dependencies {
         publisher: app.publisher.clone(),
@@ -394,18 +434,22 @@ fn serve_callers(
     let machines = Arc::new(machines.map_err(|problem| failed(problem.detail()))?);
     let zones = Arc::new(Zones { publisher: app.publisher.clone(), audit: app.audit.clone(), env: app.env.clone() });
     until_shutdown(shutdown, end_revoked(zones.clone()));
-    until_shutdown(shutdown, app.wrapping.clone().run());
+    let wrapping = app.wrapping.clone();
+    until_shutdown(shutdown, app.peers.clone().while_leader(move || wrapping.clone().run()));
     let api = Api::new(app.uploads.clone(), zones, Some(machines.clone()));
-    keep_certificates(&api, &reports, ports.acme, shutdown);
+    keep_certificates(app, &api, &reports, ports.acme, shutdown);
     let (publisher, key_storage) = (app.publisher.clone(), app.key_storage.clone());
-    let signers = Arc::new(Signers::new(publisher, key_storage, app.audit.clone(), app.env.clone()));
+    let signers = Signers::new(publisher, key_storage, app.audit.clone(), app.env.clone());
+    let signers = Arc::new(signers.with_peers(app.peers.clone()));
+    let peers = PeerService::server(app.clone(), signers.clone());
     until_shutdown(shutdown, signers.clone().run());
     let cluster_ca = replace_ca(app, ca, &renewals, &reports, shutdown)?;
     let restrictions = Arc::new(Restrictions::new(app.uploads.clone()));
     until_shutdown(shutdown, restrictions.clone().run());
-    let canaries = Canaries { uploads: app.uploads.clone(), reports: reports.clone(), is_on: app.conf.canaries };
-    until_shutdown(shutdown, api.canaries.get_or_init(|| Arc::new(canaries)).clone().run());
     let _ = (api.watch.set(watch_holders(app, reports, ports.webhook, shutdown)), api.app.set(app.clone()));
+    if !app.peers.all.is_empty() {
+        let _ = api.barrier.set(Barrier::new(app.publisher.client().clone(), progress.clone()));
+    }
     let restore = Arc::new(Restore::new(app.clone(), progress));
     let admin = Administration { restore: restore.clone(), rotations, signers, cluster_ca, restrictions };
     let _ = (api.admin.set(admin), api.shutdown.set(shutdown.clone()));
@@ -415,19 +459,30 @@ fn serve_callers(
         let room = Connections::new(conf.per_source);
         shutdown.spawn(https::serve_customers(listener, tls, room, router.clone(), shutdown.clone()));
     }
-    let grpc = Routes::new(MachineService::server(machines)).add_service(renewals.server());
+    let grpc = Routes::new(MachineService::server(machines, authorities(&app.conf)));
+    let grpc = grpc.add_service(renewals.server()).add_service(peers);
     ports.members.send_replace(Some(with_grpc(router, grpc)));
     Ok(())
 }
 
-/// Deletes expired copies, former keys and requests, and gets certificates from the ACME CA if there is one.
-fn keep_certificates(api: &Api, reports: &Arc<Reports>, ca: Option<acme::Ca>, shutdown: &Shutdown) {
+/// The addresses that machines learn: none for a single authority, which they know already.
+fn authorities(conf: &AuthorityConfig) -> Vec<String> {
+    let all = conf.address();
+    all.split(',').filter(|address| !conf.peers.is_empty() && is_address(address)).map(str::to_owned).collect()
+}
+
+/// Deletes expired copies, former keys and requests. The leader also keeps the canaries, and gets certificates from
+/// the ACME CA if there is one.
+fn keep_certificates(app: &App, api: &Api, reports: &Arc<Reports>, ca: Option<acme::Ca>, shutdown: &Shutdown) {
+    let canaries = Canaries { uploads: app.uploads.clone(), reports: reports.clone(), is_on: app.conf.canaries };
+    let canaries = api.canaries.get_or_init(|| Arc::new(canaries)).clone();
+    until_shutdown(shutdown, app.peers.clone().while_leader(move || canaries.clone().run()));
     until_shutdown(shutdown, undo::expire(api.uploads.clone()));
     until_shutdown(shutdown, former::expire(api.uploads.clone()));
     until_shutdown(shutdown, requests::expire(api.uploads.clone()));
     if let Some(ca) = ca {
-        let acme = api.acme.get_or_init(|| Acme::new(api.uploads.clone(), reports.clone(), ca));
-        until_shutdown(shutdown, acme.clone().run());
+        let acme = api.acme.get_or_init(|| Acme::new(api.uploads.clone(), reports.clone(), ca)).clone();
+        until_shutdown(shutdown, app.peers.clone().while_leader(move || acme.clone().run()));
     }
 }
 
@@ -451,7 +506,8 @@ fn replace_ca(
     let (tls, follower) = (app.tls.clone(), CaFollower::new(app.tls.clone(), known).map_err(config)?);
     let (publisher, audit, env) = (app.publisher.clone(), app.audit.clone(), app.env.clone());
     let (follower, reports) = (Arc::new(follower), reports.clone());
-    let deps = cluster_ca::Dependencies { publisher, certifier, audit, tls, follower, reports, env };
+    let deps =
+        cluster_ca::Dependencies { publisher, certifier, audit, tls, follower, reports, peers: app.peers.clone(), env };
     let cluster_ca = Arc::new(ClusterCa::new(&process_name(&app.conf), deps));
     let _ = renewals.cluster_ca.set(cluster_ca.clone());
     until_shutdown(shutdown, cluster_ca.clone().run());
@@ -464,7 +520,8 @@ fn watch_holders(app: &App, reports: Arc<Reports>, webhook: Option<Webhook>, shu
     let watch = Arc::new(Watch::new(publisher, reports, app.inventory.clone(), app.measured.clone(), clock));
     until_shutdown(shutdown, watch.clone().run());
     if let Some(webhook) = webhook {
-        until_shutdown(shutdown, webhook.run(watch.notices()));
+        let (peers, notices) = (app.peers.clone(), watch.notices());
+        until_shutdown(shutdown, async move { peers.while_leader(|| webhook.run(notices.clone())).await });
     }
     watch
 }
@@ -555,6 +612,8 @@ struct Local {
     audit: Arc<Audit>,
     issuer: Arc<Remote>,
     env: Env,
+    /// All other parts, once the store is read.
+    app: Arc<OnceLock<Weak<App>>>,
 }
 
 /// The control socket of `serve`: it reports the status, and seals the record-signing key to other recipients.
@@ -578,6 +637,10 @@ impl Handler for Local {
 
     async fn status(&self) -> Answer {
         self.issuer.refresh().await;
-        Answer::status(&self.key_storage, &self.audit, self.issuer.state().ok())
+        let status = Answer::status(&self.key_storage, &self.audit, self.issuer.state().ok());
+        match self.app.get().and_then(Weak::upgrade) {
+            Some(app) => Answer { role: role(&app.peers).to_owned(), cannot_open: app.cannot_open(), ..status },
+            None => Answer { role: "starting".to_owned(), ..status },
+        }
     }
 }

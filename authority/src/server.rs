@@ -9,6 +9,7 @@
 
 pub mod access;
 pub mod answers;
+pub mod barrier;
 pub mod bodies;
 pub mod browser;
 pub mod callers;
@@ -20,9 +21,11 @@ mod cluster_ca;
 pub mod connections;
 mod console;
 pub mod https;
+mod login;
 pub mod machine_service;
 mod machines;
 pub mod metrics;
+pub mod peer_service;
 mod policies;
 pub mod query;
 pub mod rates;
@@ -40,6 +43,7 @@ mod tests;
 mod watch;
 mod zones;
 
+use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 use axum::body::Body;
@@ -90,6 +94,8 @@ pub struct Api {
     pub machines: Option<Arc<Machines>>,
     /// Services for operators' changes of the whole system, if this process has them.
     pub admin: OnceLock<Administration>,
+    /// Set if there are other authorities.
+    pub barrier: OnceLock<barrier::Barrier>,
     /// Gets certificates from the ACME CA, if one is configured.
     pub acme: OnceLock<Arc<Acme>>,
     /// Watches the holders of policies in use, if this process serves machines.
@@ -151,6 +157,7 @@ impl Api {
             zones,
             machines,
             admin: OnceLock::new(),
+            barrier: OnceLock::new(),
             acme: OnceLock::new(),
             watch: OnceLock::new(),
             canaries: OnceLock::new(),
@@ -254,13 +261,13 @@ async fn serve(
             return console::files::find(&parts).ok_or_else(nothing);
         }
     };
-    if parts.uri.path_and_query().is_some_and(|target| target.as_str().len() > TARGET_BYTES_MAX) {
-        let detail = format!("Path and query have at most {TARGET_BYTES_MAX} bytes.");
-        return Err(Problem::new(Code::RequestTooLarge, detail).into());
-    }
+    check_target(&parts)?;
     if route.is_guarded {
         // A restored backup contains tokens that were revoked after it was made.
         api.uploads.publisher.guard().check().map_err(Problem::from)?;
+    }
+    if let Some(barrier) = api.barrier.get() {
+        barrier.pass(api.env.clock.now()).await;
     }
     let peer = parts.extensions.get::<PeerInfo>();
     let source = peer.and_then(|peer| peer.peer_addr).map(|address| address.ip());
@@ -271,7 +278,7 @@ async fn serve(
     let zone = named.zone.as_deref().and_then(|zone| zone.parse::<ZoneId>().ok());
     let actor = actor(&caller, session.as_deref());
     Span::current().record("caller", actor).record("zone", zone.map(|zone| zone.to_string()));
-    spend(&api, route, &caller)?;
+    spend(&api, route, &caller, source)?;
     let query = Query::parse(parts.uri.query().unwrap_or_default(), route.query)?;
     let (body, _turn) = if route.has_body {
         check_media_type(&parts.headers)?;
@@ -363,8 +370,13 @@ fn actor(caller: &Caller, session: Option<&Session>) -> String {
     session.map_or_else(|| caller.actor(), |session| format!("{} in console session {}", caller.actor(), session.id()))
 }
 
-/// Subtracts the cost of the call from the minute's limit of its zone or provisioner.
-fn spend(api: &Api, route: &Route, caller: &Caller) -> Result<(), Rejection> {
+/// Subtracts the cost of the call from the minute's limit of its zone or provisioner, or of a sign-in's source.
+fn spend(api: &Api, route: &Route, caller: &Caller, source: Option<IpAddr>) -> Result<(), Rejection> {
+    // Behind a load balancer that hides the addresses, one caller could use up the limit of all.
+    let is_hidden = || api.app.get().and_then(|app| app.conf.customers.as_ref()).is_some_and(|at| at.per_source == 0);
+    if route.path == routes::LOGIN && !is_hidden() {
+        return api.rates.login(source);
+    }
     let token = match caller {
         Caller::Zone(token) => token,
         Caller::Provisioner(provisioner) => return api.rates.provision(&provisioner.certificate.name),
@@ -381,6 +393,14 @@ fn spend(api: &Api, route: &Route, caller: &Caller) -> Result<(), Rejection> {
             api.rates.change(&token.zone, per_minute)
         }
     }
+}
+
+fn check_target(parts: &Parts) -> Result<(), Problem> {
+    if parts.uri.path_and_query().is_some_and(|target| target.as_str().len() > TARGET_BYTES_MAX) {
+        let detail = format!("Path and query have at most {TARGET_BYTES_MAX} bytes.");
+        return Err(Problem::new(Code::RequestTooLarge, detail));
+    }
+    Ok(())
 }
 
 fn check_media_type(headers: &HeaderMap) -> Result<(), Problem> {

@@ -5,6 +5,7 @@
 
 mod certificates;
 mod health;
+mod login;
 mod machines;
 mod policies;
 mod requests;
@@ -17,6 +18,7 @@ use zeroize::Zeroizing;
 
 pub use certificates::*;
 pub use health::*;
+pub use login::*;
 pub use machines::*;
 pub use policies::*;
 pub use requests::*;

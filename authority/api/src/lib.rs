@@ -4,6 +4,7 @@
 //! - [`canary`]: the names of the authority's own certificates, which machines probe.
 //! - [`enrolment`]: the token that a machine needs for its first request.
 //! - [`http`]: the requests and responses of the HTTP API.
+//! - [`oidc`]: requests to the OpenID provider at which operators sign in.
 //! - [`limits`]: every bound of the contract, by name.
 //! - [`keyspace`]: every key and prefix in the store, built and parsed in one place.
 //! - [`records`]: the record under each kind of key, and its signature.
@@ -27,6 +28,7 @@ pub mod http;
 pub mod keyspace;
 pub mod limits;
 pub mod names;
+pub mod oidc;
 pub mod place;
 pub mod prewrap;
 pub mod problem;

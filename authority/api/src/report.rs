@@ -10,7 +10,7 @@ use cinnabar_runtime::codec::CodecError;
 
 use crate::canary::{self, Windows};
 use crate::limits::ADDRESS_BYTES_MAX;
-use crate::names::{CertId, DataCenterId};
+use crate::names::{CertId, DataCenterId, MachineId};
 use crate::proto;
 
 /// Longest version of a program, in bytes.
@@ -21,6 +21,8 @@ pub const ROUND_TRIPS_MAX: usize = 64;
 pub const ROUND_TRIP_US_MAX: u32 = 60_000_000;
 /// Most names in the path from a voter to a machine.
 pub const UPSTREAM_PATH_MAX: usize = 16;
+/// Most machines whose reachability one report states.
+pub const PROBED_MAX: usize = 64;
 
 /// A machine's place in the replication of the store.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,6 +62,8 @@ pub struct Report {
     pub canaries: BTreeMap<CertId, Windows>,
     /// The machine's place in the replication; none from builds that do not report it.
     pub replication: Option<Replication>,
+    /// The machines that it probes: does it reach them?
+    pub probed: BTreeMap<MachineId, bool>,
     record_format: u8,
 }
 
@@ -132,8 +136,18 @@ impl TryFrom<proto::ReportRequest> for Report {
             oldest_generation: message.oldest_generation,
             refuses_record,
             canaries: canary::read(message.canaries).map_err(malformed)?,
+            probed: probed(&message.reached, &message.unreachable).map_err(malformed)?,
         })
     }
+}
+
+fn probed(reached: &[String], unreachable: &[String]) -> Result<BTreeMap<MachineId, bool>, &'static str> {
+    if reached.len() + unreachable.len() > PROBED_MAX {
+        return Err("reached, unreachable: more than 64 machines");
+    }
+    let all = reached.iter().map(|name| (name, true)).chain(unreachable.iter().map(|name| (name, false)));
+    let read = all.map(|(name, is_reached)| Some((name.parse().ok()?, is_reached)));
+    read.collect::<Option<_>>().ok_or("reached, unreachable: invalid machine name")
 }
 
 #[cfg(test)]
@@ -157,6 +171,8 @@ mod tests {
             upstream_path: vec!["voter1".to_owned(), "relay".to_owned()],
             behind_ms: 40,
             behind_entries: 2,
+            reached: vec!["ams-1".to_owned()],
+            unreachable: vec!["iad-1".to_owned()],
         }
     }
 
@@ -196,6 +212,8 @@ mod tests {
         assert!(with(&|message| message.round_trips = vec![trip("ams", 1), trip("ams", 2)]).is_err());
         assert!(with(&|message| message.upstream_path = vec!["<b>".to_owned()]).is_err());
         assert!(with(&|message| message.upstream_path = vec!["a".to_owned(); UPSTREAM_PATH_MAX + 1]).is_err());
+        assert!(with(&|message| message.unreachable = vec!["<b>".to_owned()]).is_err());
+        assert!(with(&|message| message.unreachable = vec!["a".to_owned(); PROBED_MAX]).is_err());
         let many = (0..65).map(|n| trip(&format!("dc{n}"), 1)).collect::<Vec<_>>();
         assert!(with(&|message| message.round_trips.clone_from(&many)).is_err());
     }

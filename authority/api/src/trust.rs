@@ -92,18 +92,19 @@ impl CaFollower {
         Self { pinned: Some(record_key), pin: Some(pin), ..self }
     }
 
-    /// Reports to these authorities (`host:port`) and follows their answers, until the shutdown.
-    pub async fn run(self, authorities: Vec<String>, env: Env, shutdown: Shutdown) {
+    /// Reports to the authorities (`host:port`) that the function returns, and follows their answers, until the
+    /// shutdown.
+    pub async fn run(self, authorities: impl Fn() -> Vec<String>, env: Env, shutdown: Shutdown) {
         let follower = Arc::new(self);
         let channel = |address: &String| follower.tls.channel(address, &[Role::Authority], None, env.net.clone());
-        let connect = || authorities.iter().map(|at| (at, channel(at))).collect::<Vec<(&String, Channel)>>();
-        let (mut shown, mut channels) = (follower.tls.certificate(), connect());
+        let (mut shown, mut channels) = (None, Vec::<(String, Channel)>::new());
         let mut last_problem = String::new();
         loop {
             // The authority sees the certificate with which a connection began.
-            let certificate = follower.tls.certificate();
-            if certificate != shown {
-                (shown, channels) = (certificate, connect());
+            let wanted = (follower.tls.certificate(), authorities());
+            if shown.as_ref() != Some(&wanted) {
+                channels = wanted.1.iter().map(|at| (at.clone(), channel(at))).collect();
+                shown = Some(wanted);
             }
             let (mut pause, mut problem) = (REPORT_INTERVAL, String::new());
             // Each of them counts who reports.

@@ -31,6 +31,9 @@ pub struct AuthorityConfig {
     /// of `listen` at the host of the HTTPS address where they enrol.
     #[serde(default)]
     pub advertise: Option<String>,
+    /// `host:port` of the other authorities of the cluster, as machines reach them.
+    #[serde(default)]
+    pub peers: Vec<String>,
     /// Largest number of unfinished handshakes at `listen` from one source address; 0 for no bound, behind a load
     /// balancer.
     #[serde(default = "handshakes_per_source")]
@@ -72,13 +75,14 @@ pub struct AuthorityConfig {
 }
 
 impl AuthorityConfig {
-    /// `host:port` at which machines reach the authority; without the host if that is the one at which they enrol.
+    /// `host:port` at which machines reach this authority and its peers, separated by commas. The first lacks its host
+    /// if that is the one at which they enrol.
     pub fn address(&self) -> String {
         let usual = || match self.listen.ip().is_unspecified() {
             true => format!(":{}", self.listen.port()),
             false => self.listen.to_string(),
         };
-        self.advertise.clone().unwrap_or_else(usual)
+        [vec![self.advertise.clone().unwrap_or_else(usual)], self.peers.clone()].concat().join(",")
     }
 }
 

@@ -4,4 +4,5 @@ pub mod format;
 pub mod inventory;
 pub mod losses;
 pub mod preview;
+pub mod reachability;
 pub mod reports;

@@ -12,10 +12,11 @@ use std::sync::Arc;
 
 use cinnabar_abe::envelope::PolicySecretKey;
 use cinnabar_abe::{PublicKey, SecretBytes};
+use cinnabar_authority_api::proto::OfferRequest;
 use cinnabar_authority_api::records::{Content, PolicyCiphertext, PolicyRef, State};
 use cinnabar_authority_api::{Checked, Generation, MachineId, RecordKey};
 pub use cinnabar_key_storage::calls::Access;
-use cinnabar_key_storage::calls::PublicKeyDigest;
+use cinnabar_key_storage::calls::{Exported, PublicKeyDigest};
 use cinnabar_key_storage::directory::{KeyStorageError, of_key_storage};
 use cinnabar_key_storage::remote::Remote;
 use cinnabar_runtime::Env;
@@ -182,6 +183,14 @@ impl Issuer {
         record_action(&self.audit, OURSELVES, "make system key pair", &format!("after generation {active}"), &[])
             .await?;
         self.keys.new_generation((active, self.public_key(active)?), after).await
+    }
+
+    /// Encrypts a key for the issuers of other authorities.
+    ///
+    /// # Errors
+    /// `sealed` if it is not here; `unavailable`, `internal`.
+    pub async fn export(&self, key: Exported) -> Result<OfferRequest, Problem> {
+        Ok(OfferRequest { is_record_key: false, wrapped: self.keys.export(key).await? })
     }
 
     /// Destroys a generation's secret key permanently. A missing one is no error.

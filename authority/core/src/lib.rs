@@ -3,8 +3,8 @@
 //! Each of these parts uses only those after it. [`restore`] finds what a backup has lost. [`acme`] gets certificates
 //! from a CA. [`watch`] raises alarms. [`canaries`] keeps the certificates that machines probe. [`rotation`] replaces
 //! keys. [`machines`] and [`customers`] decide who gets keys. [`fleet`] knows the machines. [`issuer`] sends requests
-//! to the process that has the system secret keys and the CA. [`records`] is the signed state, and [`input`] parses
-//! requests.
+//! to the process that has the system secret keys and the CA. [`records`] is the signed state, [`peers`] are the
+//! other authorities, and [`input`] parses requests.
 #![forbid(unsafe_code)]
 
 pub mod acme;
@@ -17,6 +17,7 @@ pub mod issuer;
 pub mod limits;
 pub mod machines;
 pub mod metrics;
+pub mod peers;
 pub mod records;
 pub mod restore;
 pub mod rotation;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use cinnabar_abe::limits::SECRET_BYTES_MAX;
-pub use cinnabar_key_storage::limits::{AUDIT_LINES_MAX, CERTIFICATE_DAYS, ISSUER_CALLS_MAX, RENEWED_AFTER_END};
+pub use cinnabar_key_storage::limits::{AUDIT_LINES_MAX, ISSUER_CALLS_MAX};
 use cinnabar_runtime::AcceptorLimits;
 
 // === Names ===
@@ -144,6 +144,8 @@ pub const CHECKS_PER_MINUTE: u32 = 600;
 pub const PROVISIONED_PER_MINUTE: u32 = 60;
 /// Failed authentications per minute from one source; for IPv6, a source is a /64 network.
 pub const FAILURES_PER_MINUTE: u32 = 30;
+/// Sign-ins by OIDC per minute from one source.
+pub const LOGINS_PER_MINUTE: u32 = 60;
 /// Sources whose failures are counted separately; all others share one count.
 pub const SOURCES_MAX: usize = 65_536;
 

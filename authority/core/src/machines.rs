@@ -53,7 +53,7 @@ use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::Reports;
 use crate::issuer::Issuer;
 use crate::issuer::certifier::Certifier;
-use crate::limits::{ISSUED_AT_ONCE, RENEWED_AFTER_END};
+use crate::limits::ISSUED_AT_ONCE;
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::{Plan, Publisher};
 use crate::records::record_index::RecordIndex;
@@ -107,6 +107,8 @@ pub struct MachineCaller {
     pub key_sha256: [u8; 32],
     /// End of its certificate's validity, in seconds since 1970.
     pub not_after_s: i64,
+    /// Its certificate, DER.
+    pub certificate: Arc<[u8]>,
     /// Source address of its connection.
     pub address: Option<IpAddr>,
 }
@@ -224,7 +226,7 @@ impl Machines {
         admit(&self.record_index())?;
         // The certificate is made before the token ends, so that an error here does not use up the token. It is
         // returned afterwards.
-        let (certificate, identity) = self.certify(&machine, request).await?;
+        let (certificate, identity) = self.certify(&machine, request, &[]).await?;
         let key = hex::encode(key_sha256);
         let subject = RecordKey::Machine(machine.clone());
         let details = [("token", presented.id().as_str()), ("key", key.as_str())];
@@ -251,9 +253,9 @@ impl Machines {
     ///
     /// # Errors
     /// `certificate-request`, also for a key that is not the caller's; `machine-unknown`, `machine-revoked`,
-    /// `forbidden`, `rate-limited`, `unavailable`; `unauthenticated` 30 days after the certificate has expired.
+    /// `forbidden`, `rate-limited`, `unavailable`; `unauthenticated` if the certificate expired too long ago.
     pub async fn renew(&self, caller: &MachineCaller, request: &[u8]) -> Result<Certificate, Problem> {
-        self.check_time(caller, RENEWED_AFTER_END.as_secs())?;
+        self.check_time(caller, self.deps.ca.lifetimes().grace().as_secs())?;
         let machine = &caller.id;
         let inventory = self.deps.inventory.load_full();
         let check = |record_index: &RecordIndex| {
@@ -266,7 +268,7 @@ impl Machines {
             return Err(problem.hint("A machine gets a new key by enrolling again."));
         }
         self.deps.reports.count_issue(machine)?;
-        let (certificate, identity) = self.certify(machine, request).await?;
+        let (certificate, identity) = self.certify(machine, request, &caller.certificate).await?;
         let key = hex::encode(caller.key_sha256);
         let subject = RecordKey::Machine(machine.clone());
         record_action(&self.deps.audit, &identity.to_string(), "renew certificate", &subject, &[("key", &key)]).await?;
@@ -298,9 +300,14 @@ impl Machines {
         Err(Problem::new(Code::Unauthenticated, detail).hint("Enrol it again."))
     }
 
-    async fn certify(&self, machine: &MachineId, request: &[u8]) -> Result<(Certificate, Identity), Problem> {
+    async fn certify(
+        &self,
+        machine: &MachineId,
+        request: &[u8],
+        previous: &[u8],
+    ) -> Result<(Certificate, Identity), Problem> {
         let identity = cinnabar_key_storage::calls::identity(self.cluster(), machine)?;
-        Ok((self.deps.ca.certify(machine, request).await?, identity))
+        Ok((self.deps.ca.certify(machine, request, previous).await?, identity))
     }
 
     // === Attribute keys ===

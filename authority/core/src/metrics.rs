@@ -12,6 +12,11 @@ cinnabar_runtime::metric_names! {
         describe_gauge("Generations in use whose secret key this process does not have");
     SYSTEM_KEYS_KEPT = "cinnabar_authority_system_keys_kept",
         describe_gauge("Destroyed generations whose secret key awaits operators' approval");
+    LEADER = "cinnabar_authority_leader", describe_gauge("1 while this authority does the work that happens once");
+    PEERS_FAILING = "cinnabar_authority_peers_failing",
+        describe_gauge("Other authorities that do not answer, lack a generation, or have another inventory");
+    BACKUP = "cinnabar_authority_backup_timestamp_seconds",
+        describe_gauge(Seconds, "Time of the last backup on this host, since 1970; 0 without any");
     GENERATION = "cinnabar_authority_generation", describe_gauge("The active generation");
     TO_WRAP = "cinnabar_authority_keys_to_wrap", describe_gauge("Customers' keys that are to be wrapped again");
     ROTATING = "cinnabar_authority_rotation_under_way",
@@ -44,6 +49,8 @@ cinnabar_runtime::metric_names! {
         describe_gauge("Policies in use that lost holders since they were accepted, counted for each zone");
     SILENT = "cinnabar_authority_machines_silent",
         describe_gauge("Machines in service that have not reported for a minute");
+    UNREACHABLE = "cinnabar_authority_machines_unreachable",
+        describe_gauge("Machines in service that their peers cannot reach");
     DRAINING = "cinnabar_authority_machines_draining", describe_gauge("Machines of drained data centers");
     CHANGED = "cinnabar_authority_machines_changed",
         describe_gauge("Machines whose key attributes differ from the inventory");
@@ -66,6 +73,7 @@ cinnabar_runtime::metric_names! {
     HEALED = "cinnabar_authority_records_healed_total",
         describe_counter("Records deleted from the store or replaced there, by outcome");
     /// By `call` (`Renew`, `Keys` and `Report` of machines, `RenewCertificate` of others, `Trust` of all,
+    /// `Holdings`, `Offer` and `ReadAudit` of authorities,
     /// or `none` for a call that the table refuses) and `result` (`ok`, `refused`).
     MACHINE_CALLS = "cinnabar_authority_machine_calls_total", describe_counter("Machines' calls by call and result");
 }

@@ -25,6 +25,7 @@ use cinnabar_authority_api::http::{Blocker, RotationStatus, RotationView, Step};
 use cinnabar_authority_api::limits::ROTATION_MACHINES_MAX;
 use cinnabar_authority_api::records::{Because, Restriction, Rotation, State, System};
 use cinnabar_authority_api::{Generation, MachineId, RecordKey};
+use cinnabar_key_storage::calls::Exported;
 use cinnabar_key_storage::directory::{KeyStorageError, of_key_storage};
 use cinnabar_runtime::Env;
 use parking_lot::Mutex;
@@ -40,6 +41,7 @@ use crate::fleet::inventory::Inventory;
 use crate::fleet::reports::{GenerationReports, Reports};
 use crate::issuer::{Access, Issuer};
 use crate::machines::issue::World;
+use crate::peers::Peers;
 use crate::problem::{Code, Problem};
 pub use crate::records::due;
 use crate::records::publisher::{Plan, PublishError, Publisher};
@@ -79,6 +81,7 @@ pub struct Rotations {
     inventory: Arc<ArcSwap<Inventory>>,
     audit: Arc<Audit>,
     env: Env,
+    peers: Arc<Peers>,
     /// Reports of machines to other processes of the authority.
     others: PeerTallies,
     /// Error of the last piece of work; none if it succeeded.
@@ -91,7 +94,13 @@ impl Rotations {
     pub fn new(process: &str, issuer: Arc<Issuer>, reports: Arc<Reports>, inventory: Arc<ArcSwap<Inventory>>) -> Self {
         let (publisher, audit, env) = (issuer.publisher.clone(), issuer.audit.clone(), issuer.env.clone());
         let (others, fault) = (PeerTallies::new(others::ROTATION, process), Mutex::default());
-        Self { publisher, issuer, reports, inventory, audit, env, others, fault }
+        Self { publisher, issuer, reports, inventory, audit, env, peers: Arc::default(), others, fault }
+    }
+
+    /// Sends each new generation to these authorities, and leaves the steps to their leader.
+    #[must_use]
+    pub fn with_peers(self, peers: Arc<Peers>) -> Self {
+        Self { peers, ..self }
     }
 
     /// Carries out rotations until the future is dropped.
@@ -118,7 +127,7 @@ impl Rotations {
         let forgotten = self.forget_destroyed().await;
         let hearing = self.reports.hearing();
         let Some((rotation, mut progress)) = self.current(&hearing) else { return forgotten.map(|()| false) };
-        let is_going = !rotation.paused && forgotten.is_ok();
+        let is_going = !rotation.paused && forgotten.is_ok() && self.peers.is_leader();
         // Also during a pause: the others assume that a process has ended when it is silent for a minute.
         if !matches!(progress.next, Next::End(_) | Next::Finish) {
             let is_deciding = is_going && matches!(progress.next, Next::Switch | Next::Destroy);
@@ -127,7 +136,7 @@ impl Rotations {
             progress = again;
         }
         forgotten?;
-        if rotation.paused || progress.next == Next::Wait {
+        if !is_going || progress.next == Next::Wait {
             return Ok(false);
         }
         self.advance(&rotation, &progress.next, &hearing).await?;
@@ -237,8 +246,7 @@ impl Rotations {
         };
         let details = [("because", named(&because)), ("machines", machines.as_str())];
         record_action(&self.audit, actor, "start rotation", &format!("generation {active}"), &details).await?;
-        let (generation, public) = self.issuer.new_generation().await?;
-        let public_key = bytes::Bytes::from(public.to_bytes());
+        let (generation, public_key) = self.new_generation().await?;
         let written = self.publisher.transact(|record_index| {
             let System { generation: replaces, mode, .. } = *self.may_start(record_index, &because)?;
             let mut number = next_number(record_index)?;
@@ -260,15 +268,30 @@ impl Rotations {
         if let Err(problem) = failpoint::step("start", written).await {
             // After these errors the change may have been written, or may still be.
             if !matches!(problem.code(), Code::Unavailable | Code::Internal) {
-                // A key that stays opens nothing: no record has its public key.
-                if let Err(left) = self.issuer.destroy_generation(generation).await {
-                    tracing::warn!(%generation, problem = left.detail(), "cannot delete an unused secret key");
-                }
+                self.discard(generation).await;
             }
             return Err(problem);
         }
         tracing::info!(%generation, replaces = %active, "a rotation has started");
         Ok(self.status())
+    }
+
+    /// Makes the next generation, and returns it with its public key once a second issuer has it, if there is one.
+    async fn new_generation(&self) -> Result<(Generation, bytes::Bytes), Problem> {
+        let (generation, public) = self.issuer.new_generation().await?;
+        let export = self.issuer.export(Exported::Generation(generation));
+        if let Err(problem) = self.peers.replicate("the new generation", 1, export).await {
+            self.discard(generation).await;
+            return Err(problem);
+        }
+        Ok((generation, public.to_bytes().into()))
+    }
+
+    /// Deletes a secret key that no record names. One that stays opens nothing.
+    async fn discard(&self, generation: Generation) {
+        if let Err(left) = self.issuer.destroy_generation(generation).await {
+            tracing::warn!(%generation, problem = left.detail(), "cannot delete an unused secret key");
+        }
     }
 
     /// The active generation, if it may be replaced now.

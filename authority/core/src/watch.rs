@@ -31,6 +31,7 @@ use crate::customers::expiry;
 use crate::customers::policies::revocation::unrotated;
 use crate::fleet::inventory::Inventory;
 use crate::fleet::preview::{RoundTrips, latency};
+use crate::fleet::reachability::unreachable;
 use crate::fleet::reports::Reports;
 use crate::machines::changes::{compare, lost};
 use crate::metrics;
@@ -55,6 +56,7 @@ fn show(alarms: &Alarms) {
     gauge!(metrics::FEW_HOLDERS).set(alarms.below_minimum as f64);
     gauge!(metrics::LOST_HOLDERS).set(alarms.weak as f64);
     gauge!(metrics::SILENT).set(alarms.silent as f64);
+    gauge!(metrics::UNREACHABLE).set(alarms.unreachable as f64);
     gauge!(metrics::CHANGED).set(alarms.changed as f64);
     gauge!(metrics::UNROTATED).set(alarms.unrotated.machines.len() as f64);
     gauge!(metrics::EXPIRING).set(alarms.ending.near as f64);
@@ -62,10 +64,11 @@ fn show(alarms: &Alarms) {
 }
 
 /// The machines that accept requests and report. If none of them reports, this process is assumed to be unreachable,
-/// and all of them count. Machines that a restriction excludes hold no key.
+/// and all of them count. Machines that a restriction excludes, or that their peers cannot reach, hold no key.
 pub fn answering(record_index: &RecordIndex, silent: &HashSet<MachineId>) -> HolderIndex {
     let is_cut_off = is_cut_off(record_index, silent);
     let machines = record_index.live().filter(|(id, _)| is_cut_off || !silent.contains(*id));
+    let machines = machines.filter(|(id, _)| !record_index.unreachable().contains(*id));
     let place = record_index.rotations().place();
     HolderIndex::barring(machines.filter_map(|(id, machine)| {
         Some((&machine.data_center, record_index.newest_words(machine)?, machine.is_in(id, place)))
@@ -83,7 +86,8 @@ pub fn evaluate(
     index: &HolderIndex,
     inventory: &Inventory,
 ) -> Alarms {
-    let mut alarms = Alarms { silent: silent.len(), ..Alarms::default() };
+    let mut alarms =
+        Alarms { silent: silent.len(), unreachable: record_index.unreachable().len(), ..Alarms::default() };
     alarms.all_silent = !silent.is_empty() && is_cut_off(record_index, silent);
     let mut holders: HashMap<PolicyId, usize> = HashMap::new();
     let (mut none, mut few) = (BTreeSet::new(), BTreeSet::new());
@@ -204,8 +208,25 @@ impl Watch {
         }
     }
 
+    /// Updates the machines that their peers cannot reach.
+    fn find_unreachable(&self) {
+        let reports = self.reports.recent();
+        let record_index = self.publisher.record_index().read();
+        let witnesses = record_index.trusted();
+        let witnesses = witnesses.filter_map(|(id, machine)| Some((id, &machine.data_center, &**reports.get(id)?)));
+        let found = unreachable(&witnesses.collect::<Vec<_>>());
+        let found: BTreeSet<MachineId> =
+            record_index.live().map(|(id, _)| id).filter(|id| found.contains(*id)).cloned().collect();
+        if found != *record_index.unreachable() {
+            drop(record_index);
+            tracing::warn!(machines = found.len(), "the machines that their peers cannot reach changed");
+            self.publisher.record_index().write().set_unreachable(found);
+        }
+    }
+
     /// Evaluates once.
     pub fn look(&self) {
+        self.find_unreachable();
         let inventory = self.inventory.load_full();
         let (index, alarms) = {
             let record_index = self.publisher.record_index().read();

@@ -5,8 +5,9 @@ pub mod hours;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use cinnabar_runtime::pki::Lifetimes;
 use cinnabar_runtime::telemetry::LogConfig;
-use cinnabar_runtime::users;
+use cinnabar_runtime::{Role, users};
 use serde::{Deserialize, Serialize};
 
 use self::hours::Hours;
@@ -36,12 +37,71 @@ pub struct IssuerConfig {
     /// Bounds for its work within an hour.
     #[serde(default)]
     pub limits: IssuerLimits,
+    /// Lifetimes of certificates, and the time after their expiry in which they can be renewed.
+    #[serde(default)]
+    pub lifetimes: Lifetimes,
+    /// The OpenID provider at which people sign in for short-lived certificates; if left out, there is none.
+    #[serde(default)]
+    pub oidc: Option<OidcConfig>,
     /// Keys for machines while no operator has unsealed the system secret keys.
     #[serde(default)]
     pub unattended: UnattendedConfig,
     /// Format and content of the log on standard error.
     #[serde(default)]
     pub log: LogConfig,
+}
+
+/// An OpenID provider.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct OidcConfig {
+    /// Its issuer URL, exactly as in the claim `iss`.
+    pub provider: String,
+    /// CA certificates that verify it, PEM; if left out, those of the operating system.
+    pub ca: Option<PathBuf>,
+    /// The client for which ID tokens must have been issued.
+    pub client_id: String,
+    /// The claim for the readable part of a person's name.
+    pub name_claim: String,
+    /// The claim with a person's groups.
+    pub groups_claim: String,
+    /// Validity of a certificate, in hours.
+    pub hours: u32,
+    /// The groups whose members get each role.
+    pub groups: RoleGroups,
+}
+
+impl Default for OidcConfig {
+    fn default() -> Self {
+        Self {
+            provider: String::new(),
+            ca: None,
+            client_id: "cinnabar".to_owned(),
+            name_claim: "email".to_owned(),
+            groups_claim: "groups".to_owned(),
+            hours: 8,
+            groups: RoleGroups::default(),
+        }
+    }
+}
+
+/// The provider's groups for each role that a person can have.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct RoleGroups {
+    /// Groups of operators.
+    pub operator: Vec<String>,
+    /// Groups of people who use namespaces.
+    pub service: Vec<String>,
+    /// Groups of people who read metrics.
+    pub scraper: Vec<String>,
+}
+
+impl RoleGroups {
+    /// The roles with their groups. A member of several groups gets the first role.
+    pub fn by_role(&self) -> [(Role, &[String]); 3] {
+        [(Role::Operator, &self.operator), (Role::Service, &self.service), (Role::Scraper, &self.scraper)]
+    }
 }
 
 /// Bounds for the issuer's work within an hour: more work means that an attacker controls its caller, or that the

@@ -1,5 +1,6 @@
 //! Certificates for the cluster's processes, except edge machines, which enrol.
 
+use cinnabar_authority_api::oidc::{NAME_PREFIX, is_signed_in};
 use cinnabar_key_storage::control::{CertificateSpec, IssuedPem};
 use cinnabar_key_storage::opening::EncodedSecret;
 use cinnabar_runtime::pki::{CertificateAuthority, San, Validity};
@@ -36,6 +37,12 @@ pub fn issue(
 fn check(wanted: &CertificateSpec) -> Result<(), String> {
     if wanted.role == Role::Edge {
         return Err("edge machines enrol: `cinnabar machine token` creates their token".to_owned());
+    }
+    if is_signed_in(&wanted.name) {
+        return Err(format!(
+            "--name {}: only `cinnabar login` gives names that begin with `{NAME_PREFIX}`",
+            wanted.name
+        ));
     }
     if wanted.days == 0 || wanted.days > CERTIFICATE_DAYS_MAX {
         return Err(format!("--days {}: 1 to {CERTIFICATE_DAYS_MAX}", wanted.days));

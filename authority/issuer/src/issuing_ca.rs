@@ -8,7 +8,7 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_key_storage::calls::{CaAction, NextCa};
 use cinnabar_runtime::Env;
-use cinnabar_runtime::pki::{CertificateAuthority, Validity};
+use cinnabar_runtime::pki::{CertificateAuthority, Lifetimes, Validity};
 use cinnabar_runtime::threads::blocking;
 use tokio::sync::Mutex;
 
@@ -20,9 +20,10 @@ use crate::problem::{Code, Problem, internal};
 pub struct IssuingCa {
     key_storage: Arc<KeyStorage>,
     pub(super) env: Env,
+    pub(super) lifetimes: Lifetimes,
     current: ArcSwap<ActiveCa>,
     /// Held while the next CA's files change.
-    changing: Mutex<()>,
+    pub(super) changing: Mutex<()>,
 }
 
 /// CA that issues, with the files that its certificates need.
@@ -50,7 +51,7 @@ impl IssuingCa {
             (None, None)
         });
         let current = ArcSwap::from_pointee(ActiveCa { ca, link: link.unwrap_or_default(), last });
-        Self { key_storage, env, current, changing: Mutex::default() }
+        Self { key_storage, env, lifetimes: Lifetimes::default(), current, changing: Mutex::default() }
     }
 
     /// The CA that issues now, with the files that its certificates need.
@@ -134,10 +135,9 @@ impl IssuingCa {
             KeyStorageError::NoNextCa => {
                 let detail = "The issuer of this authority does not have the new CA.";
                 Problem::new(Code::Unavailable, detail).hint(
-                    "Copy the `ca.*` files from a backup, or from the directory of the issuer that made it, and \
-                     restart \
-                     this one. If they are lost, run `cinnabar rotate ca cancel`; after the new CA has issued, run \
-                     `cinnabar rotate ca start` again with the old CA's files from a backup.",
+                    "If another authority has it, empty this one's host and run `cinnabar-authority apply`. If it is \
+                     lost, run `cinnabar rotate ca cancel`; after the new CA has issued, restore a backup and run \
+                     `cinnabar rotate ca start` again.",
                 )
             }
             other => internal(failed, &other),

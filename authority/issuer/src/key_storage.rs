@@ -293,6 +293,35 @@ impl KeyStorage {
         Ok((next, public))
     }
 
+    /// Stores a generation of another issuer, as [`Directory::import_generation`]. If an operator's passphrase has
+    /// opened keys here, and opens this one too, it is open for as long as they are.
+    ///
+    /// # Errors
+    /// As there.
+    pub fn import_generation(
+        &self,
+        generation: Generation,
+        public: &[u8],
+        sealed: &[u8],
+    ) -> Result<bool, KeyStorageError> {
+        if !self.files.import_generation(generation, public, sealed)? {
+            return Ok(false);
+        }
+        let (secret, open) = (Secret::System(generation), self.window.keys());
+        let file = self.files.read_sealed(secret, self.cluster())?;
+        let (mut passphrases, mut file_key) = (Vec::new(), None);
+        for known in open.iter().flat_map(|key| &key.passphrases) {
+            if let (false, Ok(unlocked)) = (passphrases.contains(known), self.unlock_again(secret, &file, known)) {
+                passphrases.push(known.clone());
+                file_key = Some(unlocked);
+            }
+        }
+        if let Some(file_key) = file_key.filter(|_| open.iter().all(|key| key.generation != generation)) {
+            self.window.add(OpenKey { passphrases, ..self.read_system(generation, &file, &file_key)? });
+        }
+        Ok(true)
+    }
+
     /// The keys of all passphrases that open a generation's file.
     fn passphrases_of(&self, key: &OpenKey) -> Result<Vec<Arc<PassphraseKey>>, KeyStorageError> {
         let is_passphrase = |recipient: &&RecipientInfo| matches!(recipient, RecipientInfo::Passphrase(_));

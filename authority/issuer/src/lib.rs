@@ -2,7 +2,7 @@
 //!
 //! [`server`] answers `cinnabar-authority serve`, and [`control`] answers operators. [`keys`] uses the system secret
 //! keys, and [`certifier`] and [`issue`] use the CA, after the checks of [`approvals`]. [`key_storage`] keeps the keys
-//! sealed, and [`new_system`] creates them.
+//! sealed, and [`new_system`] creates them. [`oidc`] verifies the ID tokens of people who sign in.
 //!
 //! Invariant: its program links no code that parses a customer's request; `deny.toml` enforces that.
 #![forbid(unsafe_code)]
@@ -19,7 +19,9 @@ pub mod keys;
 pub mod limits;
 pub mod metrics;
 pub mod new_system;
+pub mod oidc;
 pub mod operator_keys;
+pub mod replication;
 pub mod server;
 #[cfg(any(test, feature = "test-util"))]
 pub mod testing;

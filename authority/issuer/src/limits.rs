@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-pub use cinnabar_key_storage::limits::{
-    CERTIFICATE_DAYS, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX, RENEWED_AFTER_END,
-};
+pub use cinnabar_key_storage::limits::{ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX};
 
 /// Validity of the cluster's CA, in days.
 pub const CA_DAYS: u32 = 3650;

@@ -27,7 +27,8 @@ use cinnabar_key_storage::audit::{AUDIT_FILE, Audit};
 use cinnabar_key_storage::control::{self, Answer, Approval, CertificateSpec, IssuedPem, Request, ask_blocking};
 use cinnabar_key_storage::directory::{KeyDirectory, UNSEAL_USUAL};
 use cinnabar_key_storage::opening::{Credential, EncodedSecret};
-use cinnabar_key_storage::passphrase::{PassphraseArgs, Source};
+use cinnabar_key_storage::passphrase::{PassphraseArgs, PassphraseError, Source, read_pin};
+use cinnabar_key_storage::pkcs11::{TokenKey, Uri};
 use cinnabar_key_storage::recipients::{self, KeySelection};
 use cinnabar_key_storage::start::ProcessArgs;
 use cinnabar_key_storage::{creation, directories};
@@ -38,6 +39,7 @@ use cinnabar_runtime::process::failed;
 use cinnabar_runtime::{Allocator, ClusterId, Env, Identity, NodeName, ProcessError, Role, cli, file, memory};
 use clap::{Args, Parser, Subcommand};
 use serde_json::{Value, json};
+use zeroize::Zeroizing;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -253,6 +255,19 @@ enum Command {
         #[arg(long)]
         force: bool,
     },
+    /// Create a token key: a file that replaces a passphrase file, and works only with a PKCS #11 token or a TPM.
+    TokenKey {
+        /// An RSA key of the token: pkcs11:token=LABEL;object=LABEL?module-path=LIBRARY, and &pin-source=FILE unless
+        /// the terminal is to ask for the PIN.
+        #[arg(long)]
+        uri: String,
+        /// File with the passphrase to wrap; by default a new, random one that is never shown.
+        #[arg(long, value_name = "FILE")]
+        passphrase_file: Option<PathBuf>,
+        /// The new file. An existing one is never overwritten: keys may be sealed to it.
+        #[arg(long, value_name = "FILE")]
+        out: PathBuf,
+    },
     /// Remove the system secret keys from the running issuer's memory now.
     Reseal {
         /// Directory with the sealed keys.
@@ -287,6 +302,7 @@ fn run(command: Command) -> Result<Value, ProcessError> {
         }
         Command::Recipients(args) => recipients_of(args),
         Command::OperatorKey { out, shares, force } => operator_key(&out, shares, force),
+        Command::TokenKey { uri, passphrase_file, out } => token_key(&uri, passphrase_file, &out),
         Command::Reseal { dir } => ask_issuer(&dir, &Request::Reseal),
         Command::Create => create(),
     }
@@ -422,6 +438,25 @@ fn operator_key(out: &Path, shares: Option<Shares>, force: bool) -> Result<Value
     }))
 }
 
+/// Wraps a passphrase to a key of a token. The URI is parsed here, because clap's error would repeat a PIN in it.
+fn token_key(uri: &str, passphrase_file: Option<PathBuf>, out: &Path) -> Result<Value, ProcessError> {
+    let uri = uri.parse::<Uri>().map_err(|error| ProcessError { message: format!("--uri: {error}"), code: 2 })?;
+    let passphrase = match passphrase_file {
+        Some(path) => Source::File(path).read("the token key")?,
+        None => {
+            let mut random = Zeroizing::new([0; 32]);
+            Env::system().rng.fill(&mut *random).map_err(failed)?;
+            let mut digits = vec![0; 2 * random.len()];
+            hex::encode_to_slice(&random[..], &mut digits).expect("two digits for each byte");
+            SecretBytes::new(digits)
+        }
+    };
+    let key = TokenKey::create(&uri, &read_pin(&uri)?, &passphrase).map_err(PassphraseError::Token)?;
+    let written = file::write_new(out, format!("{key}\n").as_bytes(), file::PRIVATE);
+    written.map_err(|error| failed(format!("{}: {error}", out.display())))?;
+    Ok(json!({ "token_key": out.display().to_string() }))
+}
+
 fn encoded(secret: &SecretBytes) -> Result<EncodedSecret, ProcessError> {
     EncodedSecret::of(secret).map_err(failed)
 }
@@ -437,7 +472,7 @@ fn create() -> Result<Value, ProcessError> {
 
 fn serve(args: &ProcessArgs) -> Result<Value, ProcessError> {
     let conf: IssuerConfig = args.config.load()?;
-    let secret = args.passphrase.source().read("the CA's key").map_err(failed)?;
+    let secret = args.passphrase.source().read("the CA's key")?;
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().map_err(failed)?;
     runtime.block_on(server::run(Env::system(), conf, secret, env!("CARGO_PKG_VERSION")))?;
     Ok(Value::Null)

@@ -6,6 +6,8 @@
 //! hour. Callers do not wait for each other: each connection has its own task and a limited time to send its call and
 //! to read the answer, and the connections of each user are limited.
 
+mod login;
+mod peers;
 mod unattended;
 
 use std::path::Path;
@@ -37,7 +39,7 @@ use self::unattended::Unattended;
 use crate::approvals::Approvals;
 use crate::audit::Audit;
 use crate::audit::actions::{record_action, resume};
-use crate::certifier::{certify, renew, renewable};
+use crate::certifier::{certify, check_lifetimes, renew, renewable};
 use crate::config::{IssuerConfig, IssuerLimits};
 use crate::control::Context;
 use crate::issuing_ca::IssuingCa;
@@ -45,6 +47,7 @@ use crate::key_storage::{KeyStorage, Opener, Secret as Sealed};
 use crate::keys::LocalKeys;
 use crate::limits::{GENERATIONS_SKIPPED_MAX, ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX};
 use crate::metrics;
+use crate::oidc::Oidc;
 use crate::problem::{Code, Problem};
 
 /// Maximum time for a caller to send its call, and to read its answer.
@@ -65,6 +68,8 @@ pub async fn run(
     version: &'static str,
 ) -> Result<(), ProcessError> {
     telemetry::init_log(conf.log.format, &conf.log.filter).map_err(config)?;
+    check_lifetimes(&conf.lifetimes).map_err(config)?;
+    let oidc = conf.oidc.clone().map(|oidc| Oidc::start(oidc, &env)).transpose().map_err(config)?;
     memory::protect().log();
     memory::use_small_pages();
     let asked = Shutdown::from_signals().map_err(failed)?;
@@ -90,8 +95,9 @@ pub async fn run(
     shutdown.spawn(control.serve(context.clone(), shutdown.clone()));
     let users = if conf.users.is_empty() { vec![rustix::process::geteuid().as_raw()] } else { conf.users };
     let listener = bind(&conf.socket, &users)?;
-    let server = Server::new(context, ca, users, &conf.limits);
-    let server = Arc::new(Server { unattended, ..server });
+    let mut server = Server::new(context, ca, users, &conf.limits);
+    server.ca.lifetimes = conf.lifetimes;
+    let server = Arc::new(Server { unattended, oidc, ..server });
     let health = server.health(&asked);
     if let Some(address) = conf.admin_listen {
         let pages = health::router(health.clone(), prometheus);
@@ -160,6 +166,9 @@ pub struct Server {
     certificates: Hourly,
     /// Certificates of all others. They have a separate limit, so that they are renewed however many machines join.
     renewals: Hourly,
+    /// Certificates of people who sign in.
+    logins: Hourly,
+    oidc: Option<Oidc>,
     unattended: Option<Unattended>,
 }
 
@@ -175,6 +184,8 @@ impl Server {
             certificates: hourly("limits.certificates", limits.certificates),
             renewals: hourly("limits.certificates", limits.certificates),
             connections: Admission::new(ISSUER_CONNECTIONS_MAX, ISSUER_CONNECTIONS_PER_USER_MAX),
+            logins: hourly("limits.certificates", limits.certificates),
+            oidc: None,
             unattended: None,
             ca: IssuingCa::of(ca, keys.key_storage.clone(), keys.env.clone()),
             keys,
@@ -222,7 +233,7 @@ impl Server {
     /// The reason for a rejection.
     pub async fn act(&self, actor: &str, call: Call) -> Result<Answer, Problem> {
         let now = self.keys.env.clock.now();
-        if !matches!(call, Call::State) {
+        if !matches!(call, Call::State | Call::ReadAudit(_)) {
             self.approvals.check_keys(&self.keys.key_storage, now)?;
         }
         match call {
@@ -261,11 +272,11 @@ impl Server {
                 Ok(Answer::Key(Secret(opened.to_bytes())))
             }
             Call::DestroyGeneration { generation } => self.destroy(actor, generation).await,
-            Call::CertifyMachine { machine, request } => {
+            Call::CertifyMachine { machine, request, previous } => {
                 self.certificates.count(&*self.keys.env.clock)?;
                 let subject = identity(self.ca.ca().cluster(), &machine)?;
                 record_action(&self.audit, actor, "issue certificate", &subject, &[]).await?;
-                let issued = certify(&self.ca, &machine, &request)?;
+                let issued = certify(&self.ca, &machine, &request, &previous)?;
                 let (certificate_pem, not_after_s) = (issued.certificate_pem, issued.not_after_s);
                 Ok(Answer::Certificate { certificate_pem, not_after_s })
             }
@@ -282,6 +293,10 @@ impl Server {
                 Ok(Answer::Done)
             }
             Call::PublicKey { generation } => self.public_key(generation),
+            Call::Export(which) => self.export(actor, which).await,
+            Call::Import { wrapped, keep_next_ca, named } => self.import(actor, &wrapped, keep_next_ca, &named).await,
+            Call::ReadAudit(after) => self.audit_lines(after).await,
+            Call::Login { id_token, request } => self.login(actor, &id_token, &request).await,
             Call::MakeCa { fresh } => self.make_ca(actor, fresh).await,
             Call::UseCa { certificate_pem, action } => self.use_ca(actor, &certificate_pem, action).await,
         }
@@ -327,6 +342,7 @@ impl Server {
         let is_kept = |generation: &Generation| {
             self.approvals.check(&self.keys.key_storage, Approval::Destroy(*generation), now).is_err()
         };
+        state.lifetimes = self.ca.lifetimes;
         state.kept = state.here.iter().copied().filter(is_kept).collect();
         let is_ours = self.approvals.check_keys(&self.keys.key_storage, now).is_ok();
         if let Some(unattended) = self.unattended.as_ref().filter(|_| is_ours) {
@@ -386,7 +402,7 @@ impl Server {
             Access::Sealed | Access::Missing => {
                 let detail = format!("The secret key of generation {generation} belongs to another public key.");
                 Err(Problem::new(Code::Sealed, detail)
-                    .hint("Copy the right `system.*` files into the issuer's directory."))
+                    .hint("Empty this authority's host, and run `cinnabar-authority apply`."))
             }
         }
     }

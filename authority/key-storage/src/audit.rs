@@ -21,6 +21,7 @@
 pub mod actions;
 mod budgets;
 mod ends;
+pub mod mirror;
 mod read;
 mod segments;
 
@@ -41,7 +42,7 @@ use serde_json::{Map, Value};
 use self::budgets::{Account, Budgets};
 pub use self::budgets::{AuditConfig, zone_actor};
 use self::ends::{read_ends, read_range, set_aside};
-pub use self::read::{Action, Verified, read_actions, verify};
+pub use self::read::{Action, Verified, read_actions, read_merged, verify};
 use crate::limits::{AUDIT_LINES_MAX, AUDIT_READ_BYTES_MAX};
 use crate::problem::Problem;
 

@@ -12,16 +12,18 @@ use cinnabar_authority_api::limits::RECORD_BYTES_MAX;
 use cinnabar_authority_api::records::PolicyRef;
 use cinnabar_authority_api::{Generation, MachineId};
 use cinnabar_kv_api::StoreId;
+use cinnabar_runtime::pki::Lifetimes;
 use cinnabar_runtime::{ClusterId, Identity, Role, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use zeroize::Zeroizing;
 
+use crate::audit::mirror::{Lines, Position};
 use crate::problem::{Code, Problem, internal};
 
 /// Version of the calls. A process refuses calls of another version.
-pub const VERSION: u8 = 1;
+pub const VERSION: u8 = 2;
 /// Largest call in bytes: a policy's ciphertext, or a signing request and a certificate, with a reserve.
 pub const CALL_BYTES_MAX: usize = RECORD_BYTES_MAX + 16 * 1024;
 /// Largest answer in bytes: a key of 256 attributes, with a reserve.
@@ -82,6 +84,8 @@ pub enum Call {
         machine: MachineId,
         /// Its signing request.
         request: Vec<u8>,
+        /// The certificate that it renews, DER; empty at an enrolment.
+        previous: Vec<u8>,
     },
     /// Issue the certificate that follows another one, for the same identity, names and key.
     RenewCertificate {
@@ -112,6 +116,37 @@ pub enum Call {
         /// The generation.
         generation: Generation,
     },
+    /// Encrypt a key for the other issuers of the cluster.
+    Export(Exported),
+    /// Store a key that another issuer has exported.
+    Import {
+        /// The encrypted key.
+        wrapped: Vec<u8>,
+        /// Refuse a CA: the records name the next CA that is here.
+        keep_next_ca: bool,
+        /// The generations that the records name. Such a key replaces another one with its number.
+        named: Vec<(Generation, PublicKeyDigest)>,
+    },
+    /// Return the next lines of the audit log, for a copy. The audit log has no line.
+    ReadAudit(Position),
+    /// Issue a short-lived certificate to a person who has signed in at the OpenID provider.
+    Login {
+        /// The ID token; the issuer verifies it.
+        id_token: String,
+        /// A signing request of the key that the token's nonce names.
+        request: Vec<u8>,
+    },
+}
+
+/// A key that issuers send to each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
+pub enum Exported {
+    /// The sealed secret key of a generation.
+    #[display("generation {_0}")]
+    Generation(Generation),
+    /// The CA that was made to replace the present one.
+    #[display("new CA")]
+    NextCa,
 }
 
 /// Act on a CA that was made.
@@ -130,7 +165,7 @@ pub enum CaAction {
 
 impl Call {
     /// The names of all calls.
-    pub const NAMES: [&str; 11] = [
+    pub const NAMES: [&str; 15] = [
         "State",
         "MakeGeneration",
         "MachineKey",
@@ -142,6 +177,10 @@ impl Call {
         "MakeCa",
         "UseCa",
         "PublicKey",
+        "Export",
+        "Import",
+        "ReadAudit",
+        "Login",
     ];
 
     /// Its name.
@@ -158,6 +197,10 @@ impl Call {
             Self::MakeCa { .. } => 8,
             Self::UseCa { .. } => 9,
             Self::PublicKey { .. } => 10,
+            Self::Export(_) => 11,
+            Self::Import { .. } => 12,
+            Self::ReadAudit(_) => 13,
+            Self::Login { .. } => 14,
         }]
     }
 }
@@ -189,6 +232,23 @@ pub enum Answer {
     Refused(Rejection),
     /// A CA that can replace the present one.
     Ca(NextCa),
+    /// A key that only the cluster's issuers can decrypt.
+    Wrapped(Vec<u8>),
+    /// Lines of the audit log.
+    Lines(Lines),
+    /// A person has signed in.
+    SignedIn(SignedIn),
+}
+
+/// The certificate from a sign-in.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct SignedIn {
+    /// Its identity.
+    pub identity: Identity,
+    /// The certificate, PEM.
+    pub certificate_pem: String,
+    /// End of its validity, in seconds since 1970.
+    pub not_after_s: u64,
 }
 
 /// System secret keys that the issuer has.
@@ -206,6 +266,8 @@ pub struct State {
     pub unattended: Vec<(Generation, PublicKeyDigest)>,
     /// Were more such keys issued within the hour than the operator expects?
     pub unattended_alarm: bool,
+    /// Lifetimes of certificates, from the issuer's configuration.
+    pub lifetimes: Lifetimes,
 }
 
 impl State {

@@ -152,6 +152,12 @@ pub struct Answer {
     /// Approvals that must be given before anything else is done, for keys that were restored from a backup.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub waits_for: String,
+    /// `leader` or `standby`; `starting` until the store is read. Empty for the issuer.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub role: String,
+    /// Keys that the store's records need, and that are not here.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub cannot_open: String,
     /// Last line of the audit log, `seq:hash`.
     pub audit_head: String,
     /// `ok`, or the error with which it cannot be written: then no change is possible.
@@ -181,6 +187,8 @@ impl Answer {
             seals_in_s: state.remaining_ms / 1000,
             still_sealed: sealed.map(ToString::to_string).collect::<Vec<_>>().join(" "),
             waits_for: String::new(),
+            role: String::new(),
+            cannot_open: String::new(),
             audit_head: audit.head().to_string(),
             audit_log: audit.failing().unwrap_or_else(|| "ok".to_owned()),
             issued: None,

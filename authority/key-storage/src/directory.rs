@@ -325,9 +325,8 @@ pub fn of_key_storage(error: &KeyStorageError) -> Problem {
             "An operator runs `cinnabar-issuer unseal --dir DIR --generation {generation} --for 15m`; then ask again."
         )),
         KeyStorageError::NoGeneration(generation) => sealed(format!(
-            "Copy `system.{generation}.sealed` and `system.{generation}.public` into this process's data directory \
-             from that \
-             of the process that made them, then run `cinnabar-issuer unseal --dir DIR`."
+            "An authority that has generation {generation} sends it within a minute, if its `peers` names this one. If \
+             none runs, restore a backup that has it."
         )),
         KeyStorageError::Passphrases { wanted, known, .. } => {
             let detail = format!(

@@ -1,7 +1,5 @@
 //! Limits that both processes of the authority know. Each name contains its unit.
 
-pub use cinnabar_runtime::pki::RENEWED_AFTER_END;
-
 /// Open connections to the issuer's process.
 pub const ISSUER_CONNECTIONS_MAX: usize = 64;
 /// Open connections of one user to the issuer's process.
@@ -10,8 +8,6 @@ pub const ISSUER_CONNECTIONS_PER_USER_MAX: usize = 32;
 /// status queries.
 pub const ISSUER_CALLS_MAX: usize = 14;
 const _: () = assert!(2 * (ISSUER_CALLS_MAX + 1) < ISSUER_CONNECTIONS_PER_USER_MAX);
-/// Validity of a machine's certificate, in days; it is renewed daily.
-pub const CERTIFICATE_DAYS: u32 = 7;
 /// Newest lines of the audit log that a call returns.
 pub const AUDIT_LINES_MAX: usize = 200;
 /// Largest part of the audit log that is read for them, in bytes.

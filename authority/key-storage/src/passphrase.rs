@@ -1,5 +1,5 @@
 //! Input of passphrases, from a file, an open descriptor or the terminal; never from arguments or the environment,
-//! which other processes can read.
+//! which other processes can read. If the input is a [token key](crate::pkcs11), its token unwraps the passphrase.
 //!
 //! Invariant: a passphrase is one line without its line end. A file that others can read is refused. The terminal does
 //! not echo, and its settings are restored afterwards, also after Ctrl-C. Every copy is wiped before the call ends.
@@ -12,12 +12,17 @@ use cinnabar_abe::SecretBytes;
 use cinnabar_abe::limits::PASSPHRASE_BYTES_MAX;
 use cinnabar_abe::seal::check_passphrase;
 use cinnabar_runtime::file::{open_private, read_secret};
+use cinnabar_runtime::{ProcessError, process};
 use clap::Args;
 use rustix::termios::{LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr};
 use zeroize::Zeroizing;
 
+use crate::pkcs11::{self, TokenError, TokenKey, Uri};
+
 /// Highest accepted descriptor: those that a shell or a supervisor passes on are far below.
 pub const DESCRIPTOR_MAX: u32 = 1023;
+/// Environment variable with the directory of a service's credentials, set by systemd.
+pub const CREDENTIALS: &str = "CREDENTIALS_DIRECTORY";
 const TERMINAL: &str = "/dev/tty";
 
 /// Source of a passphrase.
@@ -34,7 +39,7 @@ pub enum Source {
 /// Source of a passphrase: a file, a descriptor, or otherwise the terminal. Never the command line.
 #[derive(Args)]
 pub struct PassphraseArgs {
-    /// File with the passphrase, readable only by its owner.
+    /// File with the passphrase or a token key, readable only by its owner.
     #[arg(long, value_name = "FILE", conflicts_with = "passphrase_fd")]
     passphrase_file: Option<PathBuf>,
     /// Open descriptor with the passphrase.
@@ -83,6 +88,22 @@ pub enum PassphraseError {
     /// The passphrase is too short or too long.
     #[error(transparent)]
     Length(cinnabar_abe::Error),
+    /// The input is a token key, and its token did not unwrap it.
+    #[error(transparent)]
+    Token(#[from] TokenError),
+    /// The PIN of a token cannot be read.
+    #[error("PIN of the token (`pin-source`): {0}")]
+    Pin(Box<Self>),
+}
+
+impl From<PassphraseError> for ProcessError {
+    fn from(error: PassphraseError) -> Self {
+        match error {
+            // systemd does not restart after this exit code. Restarts with a wrong PIN would lock the token.
+            PassphraseError::Token(TokenError::Pin(_)) => process::config(error),
+            _ => process::failed(error),
+        }
+    }
 }
 
 impl Source {
@@ -91,12 +112,21 @@ impl Source {
     /// # Errors
     /// [`PassphraseError`].
     pub fn read(&self, what: &str) -> Result<SecretBytes, PassphraseError> {
+        unwrapped(&self.read_wrapped(what)?)
+    }
+
+    /// As [`Source::read`], but a token key stays wrapped. Only this form may be stored or sent to another host: the
+    /// passphrase itself would open the keys without the token.
+    ///
+    /// # Errors
+    /// [`PassphraseError`].
+    pub fn read_wrapped(&self, what: &str) -> Result<SecretBytes, PassphraseError> {
         let passphrase = match self {
             Self::File(path) => read_file(path)?,
             Self::Descriptor(number) => read_descriptor(*number)?,
             Self::Prompt => prompt(&terminal()?, &format!("Passphrase for {what}: "))?,
         };
-        checked(passphrase)
+        if is_token_key(&passphrase) { Ok(passphrase) } else { checked(passphrase) }
     }
 
     /// Reads a new passphrase, to which a file will be sealed: the terminal asks twice.
@@ -115,12 +145,49 @@ fn read_new_at(terminal: &File, what: &str) -> Result<SecretBytes, PassphraseErr
     // A bad passphrase is refused before the second prompt.
     let first = checked(prompt(terminal, &format!("New passphrase for {what}: "))?)?;
     let second = prompt(terminal, "Enter it again: ")?;
-    if first == second { Ok(first) } else { Err(PassphraseError::Differs) }
+    if first == second { unwrapped(&first) } else { Err(PassphraseError::Differs) }
 }
 
 fn checked(passphrase: SecretBytes) -> Result<SecretBytes, PassphraseError> {
     check_passphrase(&passphrase).map_err(PassphraseError::Length)?;
     Ok(passphrase)
+}
+
+// === Token ===
+
+fn is_token_key(input: &SecretBytes) -> bool {
+    input.expose().starts_with(pkcs11::PREFIX.as_bytes())
+}
+
+/// The passphrase in a token key; any other input is itself the passphrase. Blocks.
+///
+/// # Errors
+/// [`PassphraseError`].
+pub fn unwrapped(input: &SecretBytes) -> Result<SecretBytes, PassphraseError> {
+    if !is_token_key(input) {
+        return Ok(SecretBytes::new(input.expose().to_vec()));
+    }
+    let key = TokenKey::from_text(input.expose())?;
+    checked(key.unwrap(&read_pin(key.uri())?)?)
+}
+
+/// Reads a token's PIN from the URI's `pin-source`: an absolute path, or the name of a systemd credential. The terminal
+/// asks if there is none, and for a credential outside of a service. Blocks.
+///
+/// # Errors
+/// [`PassphraseError::Pin`].
+pub fn read_pin(uri: &Uri) -> Result<SecretBytes, PassphraseError> {
+    let path = uri.pin_source().and_then(|source| match source.is_absolute() {
+        true => Some(source.to_owned()),
+        false => std::env::var_os(CREDENTIALS).map(|directory| Path::new(&directory).join(source)),
+    });
+    let pin = match path {
+        Some(path) => read_file(&path),
+        None => terminal().and_then(|terminal| prompt(&terminal, "PIN of the token: ")),
+    };
+    // An empty PIN would use up one of the token's attempts.
+    let pin = pin.and_then(|pin| if pin.is_empty() { Err(PassphraseError::Cancelled) } else { Ok(pin) });
+    pin.map_err(|error| PassphraseError::Pin(Box::new(error)))
 }
 
 // === File and descriptor ===
@@ -141,7 +208,7 @@ fn read_descriptor(number: u32) -> Result<SecretBytes, PassphraseError> {
 
 fn one_line(file: File, path: &Path) -> Result<SecretBytes, PassphraseError> {
     // Room for a line end and one more byte, to detect a passphrase that is too long.
-    let bytes = read_secret(file, PASSPHRASE_BYTES_MAX + 3);
+    let bytes = read_secret(file, PASSPHRASE_BYTES_MAX.max(pkcs11::TEXT_BYTES_MAX) + 3);
     let bytes = bytes.map_err(|source| PassphraseError::Read { path: path.to_owned(), source })?;
     let line = &bytes[..];
     let line = line.strip_suffix(b"\n").map_or(line, |line| line.strip_suffix(b"\r").unwrap_or(line));
@@ -264,6 +331,19 @@ mod tests {
         assert_eq!(source.read("test").unwrap().len(), PASSPHRASE_BYTES_MAX);
         let missing = Source::File("/nowhere/passphrase".into()).read("test").unwrap_err();
         assert!(matches!(missing, PassphraseError::Read { .. }));
+    }
+
+    #[test]
+    fn a_token_key_that_is_to_be_stored_stays_wrapped() {
+        let text = format!("cinnabar-token-key-1 rsa-oaep-sha1 pkcs11:token=a?module-path=/p.so {}", "A".repeat(1368));
+        let (_directory, source) = file(text.as_bytes(), 0o600);
+        assert_eq!(source.read_wrapped("test").unwrap().expose(), text.as_bytes());
+    }
+
+    #[test]
+    fn a_damaged_token_key_is_not_taken_for_a_passphrase() {
+        let (_directory, source) = file(b"cinnabar-token-key-1 rsa-oaep-sha256 pkcs11:tok\n", 0o600);
+        assert!(matches!(source.read_new("test"), Err(PassphraseError::Token(TokenError::Malformed))));
     }
 
     #[test]

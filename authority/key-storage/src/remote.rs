@@ -19,8 +19,10 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
+use crate::audit::mirror::{Lines, Position};
 use crate::calls::{
-    ANSWER_BYTES_MAX, Access, Answer, CALL_BYTES_MAX, CaAction, Call, NextCa, PublicKeyDigest, State, receive, send,
+    ANSWER_BYTES_MAX, Access, Answer, CALL_BYTES_MAX, CaAction, Call, Exported, NextCa, PublicKeyDigest, SignedIn,
+    State, receive, send,
 };
 use crate::digest::sha256;
 use crate::limits::ISSUER_CALLS_MAX;
@@ -195,17 +197,34 @@ impl Remote {
         expect_done(&done)
     }
 
-    /// Issues a machine's certificate.
+    /// Issues a machine's certificate. `previous` is the one that it renews, DER; empty at an enrolment.
     ///
     /// # Errors
     /// As [`Remote::policy_key`]; `certificate-request`.
-    pub async fn certify(&self, machine: &MachineId, request: &[u8], ca_pem: &str) -> Result<Certificate, Problem> {
-        match self.call(&Call::CertifyMachine { machine: machine.clone(), request: request.to_vec() }).await? {
+    pub async fn certify(
+        &self,
+        machine: &MachineId,
+        request: &[u8],
+        previous: &[u8],
+        ca_pem: &str,
+    ) -> Result<Certificate, Problem> {
+        let (machine, request, previous) = (machine.clone(), request.to_vec(), previous.to_vec());
+        match self.call(&Call::CertifyMachine { machine, request, previous }).await? {
             Answer::Certificate { certificate_pem, not_after_s } => {
                 Ok(Certificate { certificate_pem, ca_pem: ca_pem.to_owned(), not_after_s })
             }
             _ => Err(unexpected()),
         }
+    }
+
+    /// Exchanges an ID token for a certificate.
+    ///
+    /// # Errors
+    /// As [`Remote::certify`]; `unauthenticated`, `forbidden`; `not-found` if the issuer has no OpenID provider.
+    pub async fn login(&self, id_token: &str, request: &[u8]) -> Result<SignedIn, Problem> {
+        let call = Call::Login { id_token: id_token.to_owned(), request: request.to_vec() };
+        let Answer::SignedIn(signed_in) = self.call(&call).await? else { return Err(unexpected()) };
+        Ok(signed_in)
     }
 
     /// Renews a certificate.
@@ -246,6 +265,39 @@ impl Remote {
     /// As [`Remote::policy_key`].
     pub async fn use_ca(&self, certificate_pem: &str, action: CaAction) -> Result<(), Problem> {
         expect_done(&self.call(&Call::UseCa { certificate_pem: certificate_pem.to_owned(), action }).await?)
+    }
+
+    /// Encrypts a key for the other issuers; this process cannot decrypt it.
+    ///
+    /// # Errors
+    /// As [`Remote::policy_key`].
+    pub async fn export(&self, key: Exported) -> Result<Vec<u8>, Problem> {
+        let Answer::Wrapped(wrapped) = self.call(&Call::Export(key)).await? else { return Err(unexpected()) };
+        Ok(wrapped)
+    }
+
+    /// Stores a key that another issuer has exported, as [`Call::Import`].
+    ///
+    /// # Errors
+    /// As [`Remote::policy_key`]; `conflict` if the issuer has another key in its place, or has destroyed it.
+    pub async fn import(
+        &self,
+        wrapped: Vec<u8>,
+        keep_next_ca: bool,
+        named: Vec<(Generation, PublicKeyDigest)>,
+    ) -> Result<(), Problem> {
+        let done = self.call(&Call::Import { wrapped, keep_next_ca, named }).await?;
+        self.refresh().await;
+        expect_done(&done)
+    }
+
+    /// The next lines of the issuer's audit log.
+    ///
+    /// # Errors
+    /// As [`Remote::policy_key`].
+    pub async fn audit_lines(&self, after: Position) -> Result<Lines, Problem> {
+        let Answer::Lines(lines) = self.call(&Call::ReadAudit(after)).await? else { return Err(unexpected()) };
+        Ok(lines)
     }
 
     async fn call(&self, call: &Call) -> Result<Answer, Problem> {

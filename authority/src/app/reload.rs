@@ -159,6 +159,7 @@ pub async fn reload(app: &Arc<App>, actor: &str, confirm: Option<&str>, dry_run:
     let put = put_what_is_missing(app, &files.schema, true).await;
     put.map_err(|error| Problem::new(Code::Unavailable, format!("{}.", error.message)))?;
     app.inventory.store(Arc::new(files.inventory));
+    *app.inventory_digest.lock() = files.digest;
     reloaded.taken = true;
     let (texts, keeper) = (files.texts, app.clone());
     let kept = blocking(move || texts.keep(&keeper.conf.data_dir)).await;

@@ -15,6 +15,8 @@ use super::web::WebCertificate;
 
 /// The tree that is moved to `/`.
 pub const TREE: &str = "files";
+/// The one file in the directory of configurations that belongs to the plan as a whole.
+pub const INVENTORY: &str = "inventory.toml";
 /// The users of all processes.
 const USERS: &str = include_str!("../../../deploy/systemd/cinnabar.conf");
 
@@ -27,6 +29,8 @@ macro_rules! unit {
 
 type Unit = (&'static str, &'static str);
 
+const BACKUP: Unit = unit!("backup");
+const BACKUP_TIMER: &str = include_str!("../../../deploy/systemd/cinnabar-backup.timer");
 const MACHINE_UNITS: [Unit; 2] = [unit!("edge"), unit!("terminate")];
 
 fn units(role: HostRole) -> &'static [Unit] {
@@ -35,6 +39,13 @@ fn units(role: HostRole) -> &'static [Unit] {
         HostRole::Replica => &[unit!("replica")],
         HostRole::Authority => &[unit!("issuer"), unit!("authority")],
     }
+}
+
+/// The roles of a host, each with the role of its certificate.
+pub fn roles(host: &Host) -> Vec<(HostRole, Role)> {
+    let all =
+        [(HostRole::Authority, Role::Authority), (HostRole::Voter, Role::Voter), (HostRole::Replica, Role::Replica)];
+    all.into_iter().filter(|(role, _)| host.has(*role)).collect()
 }
 
 /// The directory of a process's state, within the host's directory for state.
@@ -79,7 +90,8 @@ pub struct HostDirectory<'a> {
 }
 
 impl HostDirectory<'_> {
-    fn path(&self, directory: Directory, name: &str) -> PathBuf {
+    /// A path in one of the host's directories.
+    pub fn path(&self, directory: Directory, name: &str) -> PathBuf {
         self.plan.path(self.host, directory).join(name)
     }
 
@@ -93,50 +105,74 @@ impl HostDirectory<'_> {
     /// The file and the fault.
     pub fn add(&self, role: Role, issued: &IssuedPem) -> Result<(), String> {
         let process = role.as_str();
-        let tls = |name: &str| self.path(Directory::State, &format!("{}/tls/{name}", state(process)));
-        let [ca_file, cert, key] = [tls("ca.pem"), tls(&format!("{process}.pem")), tls(&format!("{process}.key"))];
+        let [ca_file, cert, key] = self.tls(role);
         self.put(&ca_file, &issued.ca, PUBLIC)?;
         self.put(&cert, &issued.certificate, PUBLIC)?;
         self.put(&key, issued.key.expose(), PRIVATE)?;
-        let shown = |path: &Path| quoted(path.display());
-        let tls = format!("\n[tls]\nca = {}\ncert = {}\nkey = {}\n", shown(&ca_file), shown(&cert), shown(&key));
-        let text = match role {
-            Role::Authority => self.authority() + &tls + &self.customers(),
-            Role::Replica => self.node(Port::Replica, Port::ReplicaAdmin, process) + &tls,
-            _ => self.node(Port::Voter, Port::VoterAdmin, process) + &tls,
-        };
-        self.put(&self.path(Directory::Config, &format!("{process}.toml")), text, PUBLIC)
+        self.put(&self.path(Directory::Config, &format!("{process}.toml")), self.configuration(role), PUBLIC)
     }
 
-    fn node(&self, port: Port, admin: Port, process: &str) -> String {
+    /// The files of a process's CA, certificate and key.
+    pub fn tls(&self, role: Role) -> [PathBuf; 3] {
+        let process = role.as_str();
+        let tls = |name: &str| self.path(Directory::State, &format!("{}/tls/{name}", state(process)));
+        [tls("ca.pem"), tls(&format!("{process}.pem")), tls(&format!("{process}.key"))]
+    }
+
+    /// The names and texts of the files that the plan determines in the host's directory of configurations.
+    pub fn configurations(&self) -> Vec<(String, String)> {
+        let of = |(_, role): (HostRole, Role)| (format!("{role}.toml"), self.configuration(role));
+        let mut all: Vec<_> = roles(self.host).into_iter().map(of).collect();
+        if self.host.has(HostRole::Authority) {
+            all.extend(self.issuer_and_inventory());
+        }
+        all
+    }
+
+    fn configuration(&self, role: Role) -> String {
+        let (process, [ca_file, cert, key]) = (role.as_str(), self.tls(role));
+        let shown = |path: &Path| quoted(path.display());
+        let tls = format!("\n[tls]\nca = {}\ncert = {}\nkey = {}\n", shown(&ca_file), shown(&cert), shown(&key));
+        match role {
+            Role::Authority => self.authority() + &tls + &self.customers(),
+            Role::Replica => self.node([Port::Replica, Port::ReplicaAdmin, Port::ReplicaMetrics], process) + &tls,
+            _ => self.node([Port::Voter, Port::VoterAdmin, Port::VoterMetrics], process) + &tls,
+        }
+    }
+
+    fn node(&self, [port, admin, metrics]: [Port; 3], process: &str) -> String {
         let (plan, host) = (self.plan, self.host);
         let voters = list(plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter)));
         let upstreams = if port == Port::Replica { format!("upstreams = {voters}\n") } else { String::new() };
         format!(
-            "cluster = {}\nlisten = {}\nadvertise = {}\nadmin_listen = \"127.0.0.1:{}\"\ndata_dir = {}\n{upstreams}\
-             socket = {}\nresp_socket = {}\nrenew_from = {}\n",
+            "cluster = {}\nlisten = {}\nadvertise = {}\nadmin_listen = \"127.0.0.1:{}\"\nmetrics_listen = {}\n\
+             data_dir = {}\n{upstreams}socket = {}\nresp_socket = {}\nrenew_from = {}\n",
             quoted(&plan.cluster),
             quoted(plan.listen(host, port)),
             quoted(plan.at(host, port)),
             plan.port(host, admin),
+            quoted(plan.listen(host, metrics)),
             quoted(self.path(Directory::State, &format!("{process}/data")).display()),
             quoted(self.path(Directory::Run, &format!("cinnabar-{process}/kv.sock")).display()),
             quoted(self.path(Directory::Run, &format!("cinnabar-{process}/redis.sock")).display()),
-            list(std::iter::once(plan.at(plan.authority_host(), Port::Authority))),
+            list(plan.all(HostRole::Authority, Port::Authority).into_iter()),
         )
     }
 
     fn authority(&self) -> String {
         let (plan, host) = (self.plan, self.host);
+        let peers = plan.with(HostRole::Authority).filter(|other| other.name() != host.name());
         format!(
-            "cluster = {}\ndata_dir = {}\nvoters = {}\nlisten = {}\nadvertise = {}\nadmin_listen = \"127.0.0.1:{}\"\n\
-             inventory = {}\n\n[issuer]\nsocket = {}\nuser = {}\n",
+            "cluster = {}\ndata_dir = {}\nvoters = {}\nlisten = {}\nadvertise = {}\npeers = {}\n\
+             admin_listen = \"127.0.0.1:{}\"\nmetrics_listen = {}\ninventory = {}\n\n[issuer]\nsocket = {}\nuser = {}\n",
             quoted(&plan.cluster),
             quoted(self.path(Directory::State, "authority/serve").display()),
             list(plan.with(HostRole::Voter).map(|host| plan.at(host, Port::Voter))),
             quoted(plan.listen(host, Port::Authority)),
             quoted(plan.at(host, Port::Authority)),
+            list(peers.map(|peer| plan.at(peer, Port::Authority))),
             plan.port(host, Port::AuthorityAdmin),
+            quoted(plan.listen(host, Port::AuthorityMetrics)),
             quoted(self.path(Directory::Config, "inventory.toml").display()),
             quoted(self.socket().display()),
             quoted(plan.user("issuer")),
@@ -163,6 +199,15 @@ impl HostDirectory<'_> {
     /// # Errors
     /// The file and the fault.
     pub fn add_authority(&self, web: &WebCertificate) -> Result<(), String> {
+        for (name, text) in self.issuer_and_inventory() {
+            self.put(&self.path(Directory::Config, &name), text, PUBLIC)?;
+        }
+        // The plan may name one file with both the certificate and the key.
+        self.put(&self.web("web.pem"), &web.chain_pem, PRIVATE)?;
+        self.put(&self.web("web.key"), web.key_pem.as_bytes(), PRIVATE)
+    }
+
+    fn issuer_and_inventory(&self) -> [(String, String); 2] {
         let (plan, host) = (self.plan, self.host);
         let issuer = format!(
             "data_dir = {}\nsocket = {}\nusers = {}\nadmin_listen = \"127.0.0.1:{}\"\n",
@@ -171,37 +216,42 @@ impl HostDirectory<'_> {
             list(std::iter::once(plan.user("authority"))),
             plan.port(host, Port::IssuerAdmin),
         );
-        self.put(&self.path(Directory::Config, "issuer.toml"), issuer, PUBLIC)?;
-        let inventory = toml::to_string(&plan.inventory()).map_err(|error| error.to_string())?;
-        self.put(&self.path(Directory::Config, "inventory.toml"), inventory, PUBLIC)?;
-        // The plan may name one file with both the certificate and the key.
-        self.put(&self.web("web.pem"), &web.chain_pem, PRIVATE)?;
-        self.put(&self.web("web.key"), web.key_pem.as_bytes(), PRIVATE)
+        let inventory = toml::to_string(&plan.inventory()).expect("it was read from TOML");
+        [("issuer.toml".to_owned(), issuer), (INVENTORY.to_owned(), inventory)]
     }
 
     /// Writes the units of the host's processes, and the install script.
     ///
     /// # Errors
     /// The file and the fault.
-    pub fn finish(&self, roles: &[HostRole]) -> Result<(), String> {
-        let all: Vec<&Unit> = roles.iter().flat_map(|role| units(*role)).collect();
+    pub fn finish(&self) -> Result<(), String> {
+        let all: Vec<&Unit> = roles(self.host).into_iter().flat_map(|(role, _)| units(role)).collect();
         let (mut owners, mut entries) = (String::new(), String::new());
         for (process, text) in &all {
             put(&self.directory.join(format!("cinnabar-{process}.service")), self.adapted(process, text), PUBLIC)?;
             let directory = self.path(Directory::State, state(process));
-            owners += &format!("chown -R {}: '{}'\n", self.plan.user(process), directory.display());
+            let (user, directory) = (self.plan.user(process), directory.display());
+            // Files of a running process come and go.
+            owners += &format!("systemctl -q is-active cinnabar-{process} || chown -R {user}: '{directory}'\n");
             if let Some(run) = self.custom_run(process).filter(|_| text.contains("RuntimeDirectory=")) {
                 entries += &format!(" 'd {} 0755 {}'", run.display(), self.plan.user(process));
             }
         }
         let run = if entries.is_empty() { entries } else { ADD_TMPFILES.replace(" ENTRIES", &entries) };
         put(&self.directory.join("cinnabar.conf"), USERS, PUBLIC)?;
-        let services: Vec<String> = all.iter().map(|(process, _)| format!("cinnabar-{process}")).collect();
+        let mut services: Vec<String> = all.iter().map(|(process, _)| format!("cinnabar-{process}")).collect();
         let credential = self.path(Directory::Config, "authority.cred");
-        let credential = match roles.contains(&HostRole::Authority) {
+        let credential = match self.host.has(HostRole::Authority) {
             true => PASSPHRASE.replace("CREDENTIAL", &credential.display().to_string()),
             false => String::new(),
         };
+        if self.host.has(HostRole::Authority) {
+            let state = self.plan.path(self.host, Directory::State).display().to_string();
+            let backup = self.adapted("backup", BACKUP.1).replace(Directory::State.usual(), &state);
+            put(&self.directory.join("cinnabar-backup.service"), backup, PUBLIC)?;
+            put(&self.directory.join("cinnabar-backup.timer"), BACKUP_TIMER, PUBLIC)?;
+            services.push("cinnabar-backup.timer".to_owned());
+        }
         let text = format!(
             "#!/bin/sh\n# Installs this directory on the host {} and starts it, as root. Files that are there stay.\n\
              set -eu\ncd \"$(dirname \"$0\")\"\n{ADD_USERS}\
@@ -249,14 +299,15 @@ const MOVE_TREE: &str = "if [ -d files ]; then
 // A copy in /etc hides the package's file, also after an upgrade. So only files that differ from it are copied.
 const ADD_USERS: &str = "cmp -s cinnabar.conf /usr/lib/sysusers.d/cinnabar.conf ||
     install -D -m 0644 cinnabar.conf /etc/sysusers.d/cinnabar.conf\nsystemd-sysusers\n";
-const ADD_UNITS: &str = "for unit in cinnabar-*.service; do
+const ADD_UNITS: &str = "for unit in cinnabar-*.*; do
     [ ! -e /etc/systemd/system/$unit ] && cmp -s $unit /usr/lib/systemd/system/$unit ||
         install -m 0644 $unit /etc/systemd/system/\ndone\nsystemctl daemon-reload\n";
 const ADD_TMPFILES: &str = "mkdir -p /etc/tmpfiles.d\nprintf '%s\\n' ENTRIES >/etc/tmpfiles.d/cinnabar.conf
 systemd-tmpfiles --create /etc/tmpfiles.d/cinnabar.conf\n";
 // A pipe would hide a prompt that has timed out.
 const PASSPHRASE: &str = "if [ ! -e 'CREDENTIAL' ]; then
-    passphrase=$(systemd-ask-password 'Passphrase of the authority:') && [ -n \"$passphrase\" ] ||
+    if [ \"${1:-}\" = --passphrase-stdin ]; then IFS= read -r passphrase
+    else passphrase=$(systemd-ask-password 'Passphrase of the authority:'); fi && [ -n \"$passphrase\" ] ||
         { echo 'install: no passphrase was entered, so nothing was started; run it again' >&2; exit 1; }
     printf '%s\\n' \"$passphrase\" | systemd-creds encrypt --name=passphrase - 'CREDENTIAL'\nfi\n";
 

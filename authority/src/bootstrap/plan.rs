@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -23,6 +23,10 @@ use crate::limits::UPSTREAMS_MAX;
 
 /// Numbers of voters that a new cluster may have.
 const VOTERS: [usize; 3] = [1, 3, 5];
+/// Largest number of authorities.
+const AUTHORITIES_MAX: usize = 3;
+/// Directory with the files for Prometheus, next to those of the hosts.
+pub const PROMETHEUS: &str = "prometheus";
 /// Directory with one directory for each operator, next to those of the hosts.
 pub const OPERATORS: &str = "operators";
 /// Directory with the files that every machine gets, next to those of the hosts.
@@ -117,10 +121,13 @@ pub enum HostRole {
 pub enum Port {
     Voter,
     VoterAdmin,
+    VoterMetrics,
     Replica,
     ReplicaAdmin,
+    ReplicaMetrics,
     Authority,
     AuthorityAdmin,
+    AuthorityMetrics,
     IssuerAdmin,
     /// The authority's HTTPS, for customers and new machines.
     Https,
@@ -130,9 +137,11 @@ impl Port {
     /// The ports of a role.
     const fn of(role: HostRole) -> &'static [Self] {
         match role {
-            HostRole::Voter => &[Self::Voter, Self::VoterAdmin],
-            HostRole::Replica => &[Self::Replica, Self::ReplicaAdmin],
-            HostRole::Authority => &[Self::Authority, Self::AuthorityAdmin, Self::IssuerAdmin, Self::Https],
+            HostRole::Voter => &[Self::Voter, Self::VoterAdmin, Self::VoterMetrics],
+            HostRole::Replica => &[Self::Replica, Self::ReplicaAdmin, Self::ReplicaMetrics],
+            HostRole::Authority => {
+                &[Self::Authority, Self::AuthorityAdmin, Self::AuthorityMetrics, Self::IssuerAdmin, Self::Https]
+            }
         }
     }
 
@@ -140,10 +149,13 @@ impl Port {
         match self {
             Self::Voter => 7410,
             Self::VoterAdmin => 7411,
+            Self::VoterMetrics => 7412,
             Self::Replica => 7450,
             Self::ReplicaAdmin => 7451,
+            Self::ReplicaMetrics => 7452,
             Self::Authority => 7500,
             Self::AuthorityAdmin => 7501,
+            Self::AuthorityMetrics => 7502,
             Self::IssuerAdmin => 7503,
             Self::Https => 443,
         }
@@ -218,7 +230,7 @@ impl Plan {
             return fault(&self.authority.name, "authority: write both `cert` and `key`, or neither");
         }
         self.user.as_ref().map_or(Ok(()), check_user)?;
-        let mut names = BTreeSet::from([OPERATORS, MACHINES]);
+        let mut names = BTreeSet::from([OPERATORS, MACHINES, PROMETHEUS]);
         for host in &self.host {
             if !names.insert(host.name().as_str()) {
                 return fault(&host.name, "host.name: it is taken; give each host another name");
@@ -232,9 +244,9 @@ impl Plan {
                 format!("host.roles: {voters} hosts are voters; give 1, 3 or 5 hosts the role `voter`"),
             ));
         }
-        if authorities != 1 {
+        if !(1..=AUTHORITIES_MAX).contains(&authorities) {
             let problem =
-                format!("host.roles: {authorities} hosts are the authority; give one host the role `authority`");
+                format!("host.roles: {authorities} hosts are authorities; give 1 to 3 hosts the role `authority`");
             return Err(Fault(None, problem));
         }
         self.check_places()
@@ -303,7 +315,7 @@ impl Plan {
         self.host.iter().filter(move |host| host.has(role))
     }
 
-    /// The host of the authority.
+    /// The host of the first authority.
     pub fn authority_host(&self) -> &Host {
         self.with(HostRole::Authority).next().expect("a plan was checked for it")
     }
@@ -319,11 +331,23 @@ impl Plan {
         chosen.cloned().unwrap_or_else(|| directory.usual().into())
     }
 
-    /// The address and port on which a host listens.
+    /// The address and port on which a host listens: by default all addresses, IPv4 and IPv6.
     pub fn listen(&self, host: &Host, port: Port) -> SocketAddr {
-        let is_ipv6 = host.address.get_ref().parse::<Ipv6Addr>().is_ok();
-        let any = if is_ipv6 { Ipv6Addr::UNSPECIFIED.into() } else { Ipv4Addr::UNSPECIFIED.into() };
-        (host.listen.unwrap_or(any), self.port(host, port)).into()
+        (host.listen.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), self.port(host, port)).into()
+    }
+
+    /// `host:port` of all hosts with a role.
+    pub fn all(&self, role: HostRole, port: Port) -> Vec<String> {
+        self.with(role).map(|host| self.at(host, port)).collect()
+    }
+
+    /// The fields of an operator's context that name nodes, with their values.
+    pub fn context(&self) -> [(&'static str, String); 2] {
+        let servers = [self.all(HostRole::Voter, Port::Voter), self.all(HostRole::Replica, Port::Replica)];
+        [
+            ("server", servers.concat().join(",")),
+            ("authority", self.all(HostRole::Authority, Port::Authority).join(",")),
+        ]
     }
 
     /// `host:port` by which others reach it.
@@ -442,12 +466,12 @@ mod tests {
     }
 
     #[test]
-    fn a_host_listens_in_the_family_of_its_address() {
+    fn a_host_listens_in_both_families() {
         let plan = Plan::parse(&EXAMPLE.replace("core-2.example.com", "2001:db8::2"));
         let plan = plan.map_err(|Fault(_, problem)| problem).unwrap();
         let listen: Vec<_> =
             plan.with(HostRole::Voter).map(|host| plan.listen(host, Port::Voter).to_string()).collect();
-        assert_eq!(listen, ["0.0.0.0:7410", "[::]:7410", "0.0.0.0:7410"]);
+        assert_eq!(listen, ["[::]:7410"; 3]);
     }
 
     #[test]
@@ -467,7 +491,6 @@ mod tests {
             ("\"core-2.example.com\"", "\"core-2:1\"", ":18:11: host.address: `core-2:1` is not a host"),
             ("\"core-2.example.com\"", "\"core-1.example.com\"", "host.ports: port 7410 is used twice"),
             ("[\"voter\", \"authority\"]", "[\"authority\"]", "host.roles: 2 hosts are voters; give 1, 3 or 5"),
-            ("[\"voter\", \"authority\"]", "[\"voter\"]", "give one host the role `authority`"),
             ("[\"voter\", \"authority\"]", "[\"voters\"]", ":14:10: unknown variant `voters`, expected one of `voter`"),
             ("roles = [\"voter\"]", "roles = [\"voter\"]\ndata_center = \"fra\"", "host.data_center: leave it out"),
             ("roles = [\"voter\"]", "roles = [\"voter\"]\npaths = { state = \"x\" }", "paths: x: must be absolute"),
@@ -480,6 +503,7 @@ mod tests {
             let refused = refused(&EXAMPLE.replacen(old, new, 1));
             assert!(refused.contains(problem), "{new}: {refused}");
         }
+        assert!(refused(&EXAMPLE.replace(", \"authority\"]", "]")).contains("give 1 to 3 hosts the role `authority`"));
     }
 
     #[test]

@@ -9,9 +9,9 @@ use time::OffsetDateTime;
 use tokio::time::Instant;
 
 use crate::app::App;
-use crate::metrics;
 use crate::rotation::due::due_ms;
 use crate::rotation::wrapping::pending;
+use crate::{backup, metrics};
 
 /// Interval between two updates.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -33,6 +33,7 @@ type NewestHead = Option<(u64, Instant)>;
 fn look(app: &App, newest: NewestHead) -> NewestHead {
     let now_ms = app.env.clock.unix_ms();
     gauge!(metrics::SYSTEM_KEYS_MISSING).set(app.issuer.missing().len() as f64);
+    gauge!(metrics::BACKUP).set(backup::last_s(&app.conf.data_dir) as f64);
     let is_above = app.issuer.keys.state().is_ok_and(|state| state.unattended_alarm);
     metrics::system_keys(app.issuer.check_open().is_ok(), is_above);
     let seconds = i64::try_from(now_ms / 1_000).unwrap_or(0);

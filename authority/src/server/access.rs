@@ -17,6 +17,7 @@ use crate::machines::MachineCaller;
 use crate::metrics;
 
 const MACHINES: &[Role] = &[Role::Edge];
+const PEERS: &[Role] = &[Role::Authority];
 /// Roles that renew their certificates here. Machines have a separate call, which also checks the inventory.
 pub const RENEWERS: &[Role] = &[Role::Voter, Role::Replica, Role::Authority, Role::Operator, Role::Service];
 
@@ -30,6 +31,9 @@ pub const ACCESS: &[Rule] = &[
     rule("/cinnabar.authority.v1.Machine/Report", MACHINES, false),
     rule("/cinnabar.authority.v1.Renewal/RenewCertificate", RENEWERS, false),
     rule("/cinnabar.authority.v1.Renewal/Trust", REPORTERS, false),
+    rule("/cinnabar.authority.v1.Peer/Holdings", PEERS, false),
+    rule("/cinnabar.authority.v1.Peer/Offer", PEERS, false),
+    rule("/cinnabar.authority.v1.Peer/ReadAudit", PEERS, false),
 ];
 
 /// A call's name: the end of its path.
@@ -115,10 +119,11 @@ pub fn machine<T>(request: &tonic::Request<T>) -> Result<MachineCaller, Status> 
     let peer = request.extensions().get::<PeerInfo>().ok_or_else(denied)?;
     let identity = peer.require(MACHINES).map_err(|_| denied())?;
     let id = identity.name.as_str().parse().map_err(|_| denied())?;
-    let certificate = peer.certificate.as_deref().ok_or_else(denied)?;
-    let (_, certificate) = X509Certificate::from_der(certificate).map_err(|_| denied())?;
+    let der = peer.certificate.as_ref().ok_or_else(denied)?;
+    let (_, certificate) = X509Certificate::from_der(der).map_err(|_| denied())?;
     Ok(MachineCaller {
         id,
+        certificate: der.clone(),
         key_sha256: sha256(certificate.public_key().raw),
         not_after_s: certificate.validity().not_after.timestamp(),
         address: peer.peer_addr.map(|address| address.ip().to_canonical()),
@@ -146,8 +151,12 @@ mod tests {
             assert_eq!(allowed(ACCESS, path, Some(role)), !none.contains(&role), "{role:?}");
             let path = "/cinnabar.authority.v1.Renewal/Trust";
             assert_eq!(allowed(ACCESS, path, Some(role)), REPORTERS.contains(&role), "{role:?}");
+            for method in ["Holdings", "Offer", "ReadAudit"] {
+                let path = format!("/cinnabar.authority.v1.Peer/{method}");
+                assert_eq!(allowed(ACCESS, &path, Some(role)), role == Role::Authority, "{role:?} {path}");
+            }
         }
-        assert_eq!(ACCESS.len(), 5);
+        assert_eq!(ACCESS.len(), 8);
         for path in ["", "/", "/cinnabar.authority.v1.Machine/Enrol", "/cinnabar.kv.v1.Kv/Write"] {
             assert!(!allowed(ACCESS, path, Some(Role::Edge)), "{path}");
         }

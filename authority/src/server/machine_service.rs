@@ -22,12 +22,14 @@ const _: () = assert!(REQUEST_BYTES_MAX < REQUEST_MESSAGE_BYTES_MAX);
 /// The gRPC service for machines.
 pub struct MachineService {
     machines: Arc<Machines>,
+    authorities: Vec<String>,
 }
 
 impl MachineService {
-    /// The service with its limits; put [`crate::server::access::guard`] before it.
-    pub fn server(machines: Arc<Machines>) -> MachineServer<Self> {
-        MachineServer::new(Self { machines })
+    /// The service with its limits; put [`crate::server::access::guard`] before it. Machines get the addresses
+    /// of the `authorities` with each response to a report.
+    pub fn server(machines: Arc<Machines>, authorities: Vec<String>) -> MachineServer<Self> {
+        MachineServer::new(Self { machines, authorities })
             .max_decoding_message_size(REQUEST_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
@@ -79,7 +81,7 @@ impl Machine for MachineService {
         let report =
             report.map_err(|error: cinnabar_runtime::codec::CodecError| Status::invalid_argument(error.to_string()))?;
         self.machines.report(&caller, report).await.map_err(|problem| status(&problem))?;
-        Ok(Response::new(proto::ReportResponse {}))
+        Ok(Response::new(proto::ReportResponse { authorities: self.authorities.clone() }))
     }
 }
 

@@ -28,7 +28,7 @@ cinnabar_runtime::metric_names! {
 /// Every value of the label `status` of [`REQUESTS`].
 pub const STATUSES: &[&str] = &["2xx", "4xx", "5xx"];
 /// Every value of the label `limit` of [`LIMITED`].
-pub const LIMITS: &[&str] = &["changes", "checks", "reads", "failures", "unread"];
+pub const LIMITS: &[&str] = &["changes", "checks", "reads", "failures", "logins", "unread"];
 /// Every value of the label `result` of [`HANDSHAKES`].
 pub const RESULTS: &[&str] = &["accepted", "failed", "timeout", "evicted"];
 

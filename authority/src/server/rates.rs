@@ -1,7 +1,8 @@
-//! Limits per minute for zones, provisioners, and sources of failed authentications.
+//! Limits per minute for zones, provisioners, and sources of sign-ins and failed authentications.
 //!
 //! Invariant: every count is limited. A valid token is never refused because of failures from the same address: only
 //! failures are counted by source, and only requests with invalid credentials are refused because of them.
+//! Sign-ins by OIDC are the exception: only the issuer can tell whether one is valid, so all are counted before.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -13,7 +14,9 @@ use cinnabar_runtime::{NodeName, Source};
 
 use super::answers::Rejection;
 use super::metrics;
-use crate::limits::{CHECKS_PER_MINUTE, FAILURES_PER_MINUTE, PROVISIONED_PER_MINUTE, READS_PER_MINUTE, SOURCES_MAX};
+use crate::limits::{
+    CHECKS_PER_MINUTE, FAILURES_PER_MINUTE, LOGINS_PER_MINUTE, PROVISIONED_PER_MINUTE, READS_PER_MINUTE, SOURCES_MAX,
+};
 use crate::problem::{Code, Problem};
 
 /// Zones or provisioners whose counts are kept; above it all counts start again at zero, which gives each of them one
@@ -27,6 +30,7 @@ pub struct Rates {
     reads: VariableLimiter<ZoneId>,
     provisioned: VariableLimiter<NodeName>,
     failures: Limiter<Source>,
+    logins: Limiter<Source>,
 }
 
 impl Rates {
@@ -39,6 +43,7 @@ impl Rates {
             reads: VariableLimiter::new(ZONES_MAX, &clock),
             provisioned: VariableLimiter::new(ZONES_MAX, &clock),
             failures: Limiter::new(Rate::per_minute(FAILURES_PER_MINUTE), SOURCES_MAX, &clock),
+            logins: Limiter::new(Rate::per_minute(LOGINS_PER_MINUTE), SOURCES_MAX, &clock),
         }
     }
 
@@ -77,6 +82,16 @@ impl Rates {
         let taken = self.provisioned.take(provisioner, Rate::per_minute(PROVISIONED_PER_MINUTE));
         let detail = format!("A provisioner may create {PROVISIONED_PER_MINUTE} tokens a minute.");
         taken.map_err(|wait| refused("changes", &detail, wait))
+    }
+
+    /// Counts a sign-in by OIDC.
+    ///
+    /// # Errors
+    /// `rate-limited` when there are too many from this source.
+    pub fn login(&self, source: Option<IpAddr>) -> Result<(), Rejection> {
+        let taken = self.logins.take(&Source::from(source.unwrap_or(OTHERS)));
+        let detail = format!("An address may sign in {LOGINS_PER_MINUTE} times a minute.");
+        taken.map_err(|wait| refused("logins", &detail, wait))
     }
 
     /// Counts invalid credentials.

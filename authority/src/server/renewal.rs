@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use cinnabar_authority_api::oidc::is_signed_in;
 use cinnabar_runtime::mtls::certificate_validity_s;
 use cinnabar_runtime::mtls::renewal::RenewalError;
 use cinnabar_runtime::pki::{RENEWED_DAYS, RENEWING_ROLES, REQUEST_BYTES_MAX, is_issued_by};
@@ -28,7 +29,7 @@ use x509_parser::pem::parse_x509_pem;
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
 use crate::issuer::certifier::Certifier;
-use crate::limits::{OWN_CERTIFICATE_POLL_INTERVAL, RENEWAL_INTERVAL, RENEWED_AFTER_END};
+use crate::limits::{OWN_CERTIFICATE_POLL_INTERVAL, RENEWAL_INTERVAL};
 use crate::problem::{Code, Problem};
 use crate::rotation::cluster_ca::ClusterCa;
 use crate::server::access::{RENEWERS, REPORTERS};
@@ -38,6 +39,9 @@ use crate::server::startup::starting;
 /// Largest accepted message in bytes: a request and a certificate, with room.
 const MESSAGE_BYTES_MAX: usize = 32 * 1024;
 const _: () = assert!(REQUEST_BYTES_MAX + cinnabar_runtime::mtls::CERTIFICATE_BYTES_MAX < MESSAGE_BYTES_MAX);
+
+/// Interval at which the issuer's settings are requested: it may be restarted with other ones.
+const SETTINGS_INTERVAL: Duration = Duration::from_secs(2);
 
 const DAY_S: u64 = 24 * 3600;
 
@@ -103,8 +107,9 @@ impl Renewals {
             let detail = "The certificate is an edge machine's, which renews it by itself.";
             return Err(Problem::new(Code::Forbidden, detail).hint("If it cannot, enrol the machine again."));
         }
-        // A renewed certificate keeps its start, so it never counts as short.
-        if identity.role == Role::Operator && identity == *by && last_s - first_s < u64::from(RENEWED_DAYS) * DAY_S {
+        // A renewed certificate keeps its start, so it never counts as short. The issuer refuses one from a sign-in.
+        let is_own = identity == *by && !is_signed_in(&identity.name);
+        if identity.role == Role::Operator && is_own && last_s - first_s < u64::from(RENEWED_DAYS) * DAY_S {
             let detail = format!("The certificate of {identity} was issued for less than {RENEWED_DAYS} days.");
             return Err(Problem::new(Code::Forbidden, detail).hint("Have another operator renew it."));
         }
@@ -153,8 +158,21 @@ impl Renewals {
         Ok(())
     }
 
-    /// Keeps this process's certificate valid, until the future is dropped.
+    /// Keeps this process's certificate valid, and the issuer's `lifetimes.grace_days` in force at its port, until the
+    /// future is dropped. Neither needs the store.
     pub async fn keep_own(self: Arc<Self>) {
+        tokio::join!(self.keep_valid(), self.follow_grace());
+    }
+
+    async fn follow_grace(&self) {
+        loop {
+            self.ca.refresh().await;
+            self.tls.set_grace(self.ca.lifetimes().grace());
+            tokio::time::sleep(SETTINGS_INTERVAL).await;
+        }
+    }
+
+    async fn keep_valid(&self) {
         // The issuer's process may still be opening its keys when this one starts.
         let mut pause = RENEWAL_INTERVAL / 2;
         loop {
@@ -189,15 +207,16 @@ impl Renewal for Renewals {
         let caller = peer.require(RENEWERS).map_err(denied)?;
         let RenewCertificateRequest { certificate_request, certificate } = request.into_inner();
         let own = peer.certificate.as_deref().unwrap_or_default();
+        let grace = self.ca.lifetimes().grace();
         let renewed = if certificate.is_empty() || certificate == own {
-            let grace = if RENEWING_ROLES.contains(&caller.role) { RENEWED_AFTER_END } else { Duration::ZERO };
+            let grace = if RENEWING_ROLES.contains(&caller.role) { grace } else { Duration::ZERO };
             self.renew(caller, own, &certificate_request, grace).await
         } else {
             // A connection stays open when the certificate that opened it expires.
             self.tls.identify(own, self.env.clock.unix_ms()).map_err(|fault| status(&refused(&fault)))?;
             peer.require(&[Role::Operator])
                 .map_err(|_| Status::permission_denied("only an operator may renew another's certificate"))?;
-            self.renew(caller, &certificate, &certificate_request, RENEWED_AFTER_END).await
+            self.renew(caller, &certificate, &certificate_request, grace).await
         };
         let certificate_pem = renewed.map_err(|problem| status(&problem))?;
         Ok(Response::new(RenewCertificateResponse { certificate_pem }))

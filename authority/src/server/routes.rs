@@ -20,7 +20,7 @@ use serde_json::{Map, Value};
 use super::answers::{Answer, Reply};
 use super::callers::Kind;
 use super::{
-    Request, certificates, clients, cloudflare, cluster_ca, console, machines, policies, requests, restore,
+    Request, certificates, clients, cloudflare, cluster_ca, console, login, machines, policies, requests, restore,
     restriction, rotation, secrets, watch, zones,
 };
 use crate::problem::Problem;
@@ -135,6 +135,8 @@ const DRY_RUN: &[&str] = &["dry_run"];
 
 /// Address of the description of all calls.
 pub const DESCRIPTION: &str = "/v1/openapi.json";
+/// Address of the sign-in with an ID token.
+pub const LOGIN: &str = "/v1/login";
 const ZONES: &str = "/v1/zones";
 const ZONE: &str = "/v1/zones/{zone}";
 const TOKENS: &str = "/v1/zones/{zone}/tokens";
@@ -215,6 +217,7 @@ fn key_rows() -> Vec<Route> {
 fn machine_rows() -> Vec<Route> {
     vec![
         route("POST", "/v1/enrol", EVERYBODY, machines::enrol).body(),
+        route("POST", LOGIN, EVERYBODY, login::login).body(),
         route("POST", "/v1/machine_tokens", PROVISIONERS, machines::token).body(),
         route("GET", "/v1/machines", OPERATORS, machines::list).query(&["after"]),
         route("POST", "/v1/machines:revoke", CERTIFIED, machines::revoke).body().for_sessions(),

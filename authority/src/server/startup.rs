@@ -32,10 +32,10 @@ pub fn router(renewals: Router, started: watch::Receiver<Option<Router>>, tls: A
             chosen = wait(started, &shutdown).await;
             let certificate = request.extensions().get::<PeerInfo>().and_then(|peer| peer.certificate.as_deref());
             if certificate.is_none_or(|certificate| tls.is_revoked(certificate)) {
-                return refuse(Problem::new(Code::Unauthenticated, "The certificate was revoked."));
+                return refuse(&request, Problem::new(Code::Unauthenticated, "The certificate was revoked."));
             }
         }
-        let Some(chosen) = chosen else { return refuse(starting()) };
+        let Some(chosen) = chosen else { return refuse(&request, starting()) };
         chosen.oneshot(request).await.unwrap_or_else(|never| match never {})
     })
 }
@@ -51,7 +51,10 @@ async fn wait(mut started: watch::Receiver<Option<Router>>, shutdown: &Shutdown)
     shutdown.run_or_stop(timeout(WAIT_MAX, router)).await?.ok()?
 }
 
-/// gRPC clients derive their status from that of HTTP.
-fn refuse(problem: Problem) -> Response {
+/// A gRPC client would read a JSON body as a damaged message.
+fn refuse(request: &Request, problem: Problem) -> Response {
+    if request.headers().get("content-type").is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")) {
+        return super::machine_service::status(&problem).into_http();
+    }
     response(Err(problem.into()), Style::Native, "starting", false)
 }

@@ -16,6 +16,7 @@ pub(super) async fn alarms(request: Request) -> Reply<AlarmsAnswer> {
     found.unrotated = unrotated(&request.api.uploads.publisher.record_index().read(), &BTreeSet::new());
     let mut alarms = found.lines();
     alarms.extend(request.api.admin.get().and_then(|admin| lift_alarm(&admin.rotations.lift_waits_for())));
+    alarms.extend(request.api.app.get().into_iter().flat_map(|app| app.replication.problems()));
     Answer::ok(&AlarmsAnswer { alarms, found })
 }
 

@@ -91,7 +91,7 @@ fn one_plan_becomes_a_directory_for_each_host_and_the_cas_key_is_in_none() {
     let made = run(at, &[&bootstrap[..], &["passphrase"]].concat());
     let steps = String::from_utf8_lossy(&made.stdout).into_owned();
     assert!(made.status.success(), "{}", message(&made));
-    assert!(steps.contains("cinnabar cluster init core-1.example.com:7410 core-2.example.com:7410"), "{steps}");
+    assert!(steps.contains("cinnabar-authority apply "), "{steps}");
     let again = run(at, &[&bootstrap[..], &["passphrase"]].concat());
     assert!(again.status.code() == Some(1) && message(&again).contains("already exists"), "{}", message(&again));
     assert_eq!(fs::read_dir(at).unwrap().count(), 3, "plan, passphrase and the new directory");
@@ -106,7 +106,7 @@ fn one_plan_becomes_a_directory_for_each_host_and_the_cas_key_is_in_none() {
             assert_eq!(fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600, "{}", path.display());
         }
     }
-    assert_eq!(keys, 7, "three voters, the authority, its HTTPS and two operators");
+    assert_eq!(keys, 10, "three voters, two authorities with their HTTPS, two operators and Prometheus");
     let keys = "hosts/core-1/files/var/lib/cinnabar/authority";
     let verified = run(at, &["audit-verify", "--dir", keys, "-o", "json"]);
     assert!(verified.status.success(), "{}", message(&verified));

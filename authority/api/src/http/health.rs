@@ -35,6 +35,8 @@ pub struct Alarms {
     pub silent: usize,
     /// Does no machine report at all?
     pub all_silent: bool,
+    /// Machines that accept requests and that their peers cannot reach.
+    pub unreachable: usize,
     /// Machines whose keys have other attributes than the inventory.
     pub changed: usize,
     /// Machines that have keys and are not in the inventory.
@@ -66,6 +68,10 @@ impl Alarms {
         let mut lines = Vec::from_iter(self.unrotated.line());
         if self.all_silent {
             lines.push("No machine reports to the authority.".to_owned());
+        }
+        if self.unreachable > 0 {
+            let machines = count(self.unreachable, "machine", "machines");
+            lines.push(format!("Peers cannot reach {machines}: check the addresses in `cinnabar machine list`."));
         }
         if self.unlisted > 0 {
             let machines = count(self.unlisted, "machine has keys and is", "machines have keys and are");

@@ -24,7 +24,7 @@ pub struct Enrolled {
 /// Addresses that a new machine needs, each as host:port.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Network {
-    /// The authority's port for machines; without a host, that of this request.
+    /// The authorities' ports for machines, separated by commas. The first may lack a host: it is that of this request.
     pub authority: String,
     /// Nodes of the store, the preferred one first.
     pub upstreams: Vec<String>,
@@ -55,8 +55,8 @@ pub struct MachineView {
     pub id: MachineId,
     /// Its data center: from its record, otherwise from the inventory.
     pub data_center: Option<DataCenterId>,
-    /// `revoked`, `not-enrolled`, `live` or `draining`.
-    #[schemars(extend("enum" = ["revoked", "not-enrolled", "live", "draining"]))]
+    /// `revoked`, `not-enrolled`, `live`, `unreachable` (for its peers) or `draining`.
+    #[schemars(extend("enum" = ["revoked", "not-enrolled", "live", "unreachable", "draining"]))]
     pub state: String,
     /// Its revocation; none if it is not revoked.
     pub revoked: Option<RevokedView>,

@@ -109,8 +109,9 @@ pub struct FileMachine {
     /// Its name.
     pub id: MachineId,
     data_center: DataCenterId,
+    /// `host:port` of its signer, if the machine's own report is not to decide it.
     #[serde(skip_serializing_if = "Option::is_none")]
-    address: Option<String>,
+    pub address: Option<String>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     attributes: BTreeMap<String, Value>,
 }

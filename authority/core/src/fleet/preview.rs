@@ -13,7 +13,7 @@ use cinnabar_authority_api::http::{Holders, Latency, Preview, RegionWait, Surviv
 use cinnabar_authority_api::place::{Point, kilometres, round_trip_ms};
 use cinnabar_authority_api::records::RestrictedPlace;
 use cinnabar_authority_api::schema::{REGION, compiled_label};
-use cinnabar_authority_api::{DataCenterId, Generation};
+use cinnabar_authority_api::{DataCenterId, Generation, MachineId};
 
 use crate::fleet::inventory::Inventory;
 use crate::records::holders::Regions;
@@ -48,17 +48,27 @@ pub fn counted<'a>(
 
 /// The attribute sets of live machines while a generation is active, each with its data centers.
 pub fn live_sets(record_index: &RecordIndex, generation: Generation) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
-    unmoved_sets(record_index, generation, None)
+    sets(record_index, generation, None, &BTreeSet::new())
 }
 
-/// As [`live_sets`], without the machines that are in a restricted place although their attributes do not show it.
-pub fn unmoved_sets(
+/// As [`live_sets`], without the machines that their peers cannot reach, and without those that are in a restricted
+/// place although their attributes do not show it.
+pub fn holding_sets(
     record_index: &RecordIndex,
     generation: Generation,
     place: Option<&RestrictedPlace>,
 ) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
+    sets(record_index, generation, place, record_index.unreachable())
+}
+
+fn sets(
+    record_index: &RecordIndex,
+    generation: Generation,
+    place: Option<&RestrictedPlace>,
+    without: &BTreeSet<MachineId>,
+) -> Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)> {
     let mut sets: HashMap<*const Attributes, (Arc<Attributes>, BTreeSet<DataCenterId>)> = HashMap::new();
-    for (id, machine) in record_index.live() {
+    for (id, machine) in record_index.live().filter(|(id, _)| !without.contains(*id)) {
         if let Some(attributes) = counted(record_index, machine, generation) {
             if machine.is_in(id, place) && place.is_some_and(|place| place.allowed.is_satisfied_by(attributes)) {
                 continue;

@@ -5,10 +5,12 @@ use std::sync::Arc;
 use arc_swap::ArcSwap;
 use cinnabar_authority_api::MachineId;
 use cinnabar_authority_api::client::Certificate;
-use cinnabar_key_storage::calls::{CaAction, NextCa};
+use cinnabar_authority_api::proto::OfferRequest;
+use cinnabar_key_storage::calls::{CaAction, Exported, NextCa};
 use cinnabar_key_storage::directory::{KeyDirectory, KeyStorageError};
 use cinnabar_key_storage::remote::Remote;
 use cinnabar_runtime::ClusterId;
+use cinnabar_runtime::pki::Lifetimes;
 use cinnabar_runtime::threads::blocking;
 
 use crate::problem::{Problem, internal};
@@ -39,12 +41,30 @@ impl Certifier {
         String::clone(&self.ca_pem.load())
     }
 
+    /// The issuer's settings; the defaults while it does not answer. The issuer applies its own to every certificate.
+    pub fn lifetimes(&self) -> Lifetimes {
+        self.remote.state().map(|state| state.lifetimes).unwrap_or_default()
+    }
+
+    /// Requests the issuer's settings again.
+    pub async fn refresh(&self) {
+        self.remote.refresh().await;
+    }
+
     /// Creates the CA that can replace the present one, as [`Remote::make_ca`].
     ///
     /// # Errors
     /// `approval-needed`, `unavailable`, `internal`.
     pub async fn make_next(&self, fresh: bool) -> Result<NextCa, Problem> {
         self.remote.make_ca(fresh).await
+    }
+
+    /// Encrypts the CA that was made, for the issuers of other authorities.
+    ///
+    /// # Errors
+    /// `unavailable`, `internal`.
+    pub async fn export_next(&self) -> Result<OfferRequest, Problem> {
+        Ok(OfferRequest { is_record_key: false, wrapped: self.remote.export(Exported::NextCa).await? })
     }
 
     /// Checks that this CA is available, starts to issue with it, or deletes it.
@@ -64,12 +84,12 @@ impl Certifier {
         Ok(())
     }
 
-    /// Issues an edge machine's certificate for the key of a signing request.
+    /// Issues an edge machine's certificate for the key of a signing request, as [`Remote::certify`].
     ///
     /// # Errors
     /// `certificate-request`, `unavailable`, `internal`.
-    pub async fn certify(&self, machine: &MachineId, request: &[u8]) -> Result<Certificate, Problem> {
-        self.remote.certify(machine, request, &self.ca_pem()).await
+    pub async fn certify(&self, machine: &MachineId, request: &[u8], previous: &[u8]) -> Result<Certificate, Problem> {
+        self.remote.certify(machine, request, previous, &self.ca_pem()).await
     }
 
     /// Renews the certificate `old` (DER), for the same identity and key.

@@ -11,7 +11,7 @@ use cinnabar_authority_api::http::Effect;
 use cinnabar_authority_api::records::{Machine, MachineState};
 use cinnabar_authority_api::{DataCenterId, MachineId, ZoneId};
 
-use crate::fleet::preview::{counted, unmoved_sets};
+use crate::fleet::preview::{counted, holding_sets};
 use crate::records::publisher::split_writes;
 use crate::records::record_index::{PolicyInfo, RecordIndex};
 
@@ -52,7 +52,7 @@ pub fn effects(record_index: &RecordIndex, data_center: &DataCenterId, to: Machi
     let Some(generation) = record_index.active_system().map(|system| system.generation) else { return Vec::new() };
     // Machines that a restriction excludes hold no key, also before the keys are wrapped again.
     let place = record_index.rotations().place();
-    let mut sets = unmoved_sets(record_index, generation, place);
+    let mut sets = holding_sets(record_index, generation, place);
     sets.retain(|(set, _)| place.is_none_or(|place| place.allowed.is_satisfied_by(set)));
     // Live machines of the data center after the change: none, or all that are not revoked.
     let there = record_index.trusted().filter(|(_, machine)| machine.data_center == *data_center);

@@ -22,6 +22,7 @@ pub fn view(world: World<'_>, reports: &Reports, id: &MachineId) -> Option<Machi
     let state = match (revoked, record.map(|record| record.state)) {
         (Some(_), _) => "revoked",
         (None, None) => "not-enrolled",
+        (None, Some(MachineState::Live)) if world.record_index.unreachable().contains(id) => "unreachable",
         (None, Some(MachineState::Live)) => "live",
         (None, Some(MachineState::Draining)) => "draining",
     };

@@ -52,7 +52,7 @@ pub enum PublishError {
     Replaced(#[from] Replaced),
     /// Another process of this authority has replaced the record-signing key, and the key of this process is no longer
     /// valid.
-    #[error("the record-signing key was replaced: copy public.json and records.sealed from the process that did it")]
+    #[error("the record-signing key was replaced without this authority: empty its host, and `apply` the plan")]
     SignerEnded,
     /// A key that the store does not accept: a bug of ours.
     #[error("key: {0}")]

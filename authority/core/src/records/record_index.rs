@@ -88,6 +88,8 @@ pub struct RecordIndex {
     key_pairs: KeyPairs,
     sni: HashMap<Hostname, Listed>,
     machines: BTreeMap<MachineId, MachineInfo>,
+    /// Live machines that their peers cannot reach. This is from reports, not from records.
+    unreachable: BTreeSet<MachineId>,
     past_issued: HashMap<MachineId, BTreeMap<Generation, (AttributePairs, Arc<Attributes>)>>,
     revoked: BTreeMap<MachineId, Revoked>,
     revoked_keys: BTreeSet<RevokedKey>,
@@ -160,6 +162,7 @@ impl RecordIndex {
             key_pairs: KeyPairs::default(),
             sni: HashMap::new(),
             machines: BTreeMap::new(),
+            unreachable: BTreeSet::new(),
             past_issued: HashMap::new(),
             revoked: BTreeMap::new(),
             revoked_keys: BTreeSet::new(),

@@ -2,7 +2,7 @@
 //!
 //! Flow: [`Signers::replace`] creates the next key, sealed as the previous one is, and writes the record that contains
 //! it, signed by both. From then on, the new key signs. The previous key stays valid for another
-//! [`RECORD_KEY_OVERLAP`], so that other processes of this authority can be given the new one; then [`Signers::look`]
+//! [`RECORD_KEY_OVERLAP`], for processes that have not read the record yet; then [`Signers::look`]
 //! ends it in two entries. The first entry forbids it to sign; the second records the log index of the first. Records
 //! that it signed up to that index stay readable, later ones are refused.
 //! Invariant: the next step follows from the records only, so a process that stops at any point has nothing to resume.
@@ -10,11 +10,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::RecordKey;
 use cinnabar_authority_api::http::RecordKeyView;
 use cinnabar_authority_api::limits::SIGNERS_MAX;
+use cinnabar_authority_api::proto::OfferRequest;
 use cinnabar_authority_api::records::{End, Signers as Record};
 use cinnabar_key_storage::directory::KeyDirectory;
+use cinnabar_key_storage::encrypted::{unwrap, wrap};
 use cinnabar_runtime::Env;
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::timestamp::rfc3339;
@@ -22,6 +25,7 @@ use cinnabar_runtime::timestamp::rfc3339;
 use crate::audit::Audit;
 use crate::audit::actions::record_action;
 use crate::limits::RECORD_KEY_OVERLAP;
+use crate::peers::{Peers, RECORD_KEY_PURPOSE};
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::{Plan, Publisher};
 use crate::records::record_index::RecordIndex;
@@ -46,13 +50,49 @@ pub struct Signers {
     publisher: Arc<Publisher>,
     key_storage: Arc<KeyDirectory>,
     audit: Arc<Audit>,
+    peers: Arc<Peers>,
     env: Env,
 }
 
 impl Signers {
     /// Replaces the key with which this publisher signs and which this directory contains.
     pub fn new(publisher: Arc<Publisher>, key_storage: Arc<KeyDirectory>, audit: Arc<Audit>, env: Env) -> Self {
-        Self { publisher, key_storage, audit, env }
+        Self { publisher, key_storage, audit, peers: Arc::default(), env }
+    }
+
+    /// Sends each new key to these authorities before a record names it.
+    #[must_use]
+    pub fn with_peers(self, peers: Arc<Peers>) -> Self {
+        Self { peers, ..self }
+    }
+
+    /// Stores the next key of another authority, which the newest key has encrypted. It signs once the records name it.
+    ///
+    /// # Errors
+    /// `conflict` if it does not decrypt; `unavailable`, `internal`.
+    pub async fn accept(&self, actor: &str, wrapped: &[u8]) -> Result<(), Problem> {
+        let seed = unwrap(RECORD_KEY_PURPOSE, self.newest()?.to_bytes().expose(), wrapped);
+        let key = seed.and_then(|seed| Some(Arc::new(RecordSigningKey::from_bytes(seed.expose().try_into().ok()?))));
+        let key = key.ok_or_else(|| Problem::new(Code::Conflict, "The sender has another record-signing key."))?;
+        record_action(&self.audit, actor, "import record-signing key", &"records", &[]).await?;
+        let (key_storage, rng, stored) = (self.key_storage.clone(), self.env.rng.clone(), key.clone());
+        let kept = blocking(move || key_storage.offer_records(&stored, &*rng)).await;
+        let failed = "the record-signing key's files";
+        kept.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))?;
+        self.publisher.add_record_key(key);
+        Ok(())
+    }
+
+    fn newest(&self) -> Result<Arc<RecordSigningKey>, Problem> {
+        let record_index = self.publisher.record_index().read();
+        self.publisher.signing_key(&record_index).filter(|_| self.signs_newest(&record_index)).ok_or_else(outdated)
+    }
+
+    async fn export(&self, next: &RecordSigningKey) -> Result<OfferRequest, Problem> {
+        let (newest, next) = (self.newest()?.to_bytes(), next.to_bytes());
+        let wrapped = wrap(RECORD_KEY_PURPOSE, newest.expose(), next.expose(), &*self.env.rng);
+        let wrapped = wrapped.map_err(|error| internal("a key was not encrypted", &error))?;
+        Ok(OfferRequest { is_record_key: true, wrapped })
     }
 
     /// Takes the next steps when they are due, until it is dropped.
@@ -104,8 +144,9 @@ impl Signers {
             (record_index.verifier().signers().clone(), key)
         };
         let Some(key) = key.filter(|_| signers.keys.len() > 1) else { return Ok(()) };
-        let key_storage = self.key_storage.clone();
-        let kept = blocking(move || key_storage.keep_signers(&signers, &key)).await;
+        let (files, rng) = (self.key_storage.clone(), self.env.rng.clone());
+        let kept = blocking(move || files.adopt_records(&key, &*rng).and_then(|()| files.keep_signers(&signers, &key)));
+        let kept = kept.await;
         let failed = "the record-signing key's files";
         kept.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))
     }
@@ -138,10 +179,17 @@ impl Signers {
     }
 
     async fn introduce(&self, at_once: bool) -> Result<(), Problem> {
+        if at_once {
+            // A thief of the present key may have the one that an earlier attempt has left, too.
+            self.discard_next().await?;
+        }
         let (key_storage, rng) = (self.key_storage.clone(), self.env.rng.clone());
         let made = blocking(move || key_storage.make_next_records(&*rng)).await;
         let failed = "a new record-signing key";
         let next = made.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))?;
+        if let Err(problem) = self.peers.replicate("the new record-signing key", usize::MAX, self.export(&next)).await {
+            return self.discard_next().await.and(Err(problem));
+        }
         let next = Arc::new(next);
         self.publisher.add_record_key(next.clone());
         let written = self.publisher.transact(|record_index| {
@@ -157,11 +205,7 @@ impl Signers {
                 return Err(Problem::new(Code::TooMany, format!("There were {SIGNERS_MAX} record-signing keys.")));
             }
             let newest = self.publisher.signing_key(record_index).filter(|_| self.signs_newest(record_index));
-            let newest = newest.ok_or_else(|| {
-                let detail = "Another process of the authority has the newest record-signing key.";
-                Problem::new(Code::Conflict, detail)
-                    .hint("Ask that one, or copy its public.json and records.sealed here.")
-            })?;
+            let newest = newest.ok_or_else(outdated)?;
             let (cluster, now_ms) = (record_index.verifier().cluster(), self.env.clock.unix_ms());
             let signed = known.with_next(cluster, &newest, &next.verifying_key(), now_ms);
             let mut signers = signed.map_err(|error| internal(failed, &error))?;
@@ -178,6 +222,13 @@ impl Signers {
         Ok(())
     }
 
+    /// Deletes the file of the next key. If an earlier write still names that key, it is saved again from memory.
+    async fn discard_next(&self) -> Result<(), Problem> {
+        let (key_storage, failed) = (self.key_storage.clone(), "the record-signing key's files");
+        let discarded = blocking(move || key_storage.discard_next_records()).await;
+        discarded.map_err(|error| internal(failed, &error))?.map_err(|error| internal(failed, &error))
+    }
+
     /// Forbids the previous key to sign.
     async fn end_last(&self) -> Result<(), Problem> {
         let written = self.publisher.transact(|record_index| {
@@ -191,6 +242,11 @@ impl Signers {
         });
         written.await.map(drop)
     }
+}
+
+fn outdated() -> Problem {
+    Problem::new(Code::Conflict, "Another process of the authority has the newest record-signing key.")
+        .hint("Ask that one. Then empty this authority's host, and run `cinnabar-authority apply`.")
 }
 
 fn overlap_ms() -> u64 {

@@ -5,7 +5,7 @@
 //! and then failed counts as done here: to revoke one machine or token too many is the safe mistake.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use cinnabar_abe::Policy;
 use cinnabar_abe::limits::Limits;
@@ -15,15 +15,18 @@ use cinnabar_authority_api::records::{
 };
 use cinnabar_authority_api::{CertId, Generation, Hostname, MachineId, RecordKey, ZoneId};
 use cinnabar_key_storage::calls::Pairs;
+use cinnabar_runtime::file;
 use cinnabar_runtime::timestamp::rfc3339;
 
 use super::generations::Switch;
-use crate::audit::{Action, AuditError, CONTINUE, read_actions};
+use crate::audit::{Action, AuditError, CONTINUE, mirror, read_merged};
 use crate::machines::issue::read_issued;
 use crate::records::record_index::RecordIndex;
 
 /// A change may be in the log this long before it is in the store, in milliseconds.
 const UNDER_WAY_MS: u64 = 60_000;
+/// Attempts to read the logs while their copies change.
+const READS_MAX: u32 = 8;
 /// Changes that a restore loses if the backup does not have them.
 const CHANGES: &[&str] = &[
     "store certificate",
@@ -85,21 +88,43 @@ pub struct Actions {
 }
 
 impl Actions {
-    /// Reads the log, for a backup with the changes up to `until_ms`. Blocks.
+    /// Reads the log and the copies of other authorities' logs next to it, for a backup with the changes up to
+    /// `until_ms`. Blocks.
     ///
     /// # Errors
     /// [`AuditError`].
     pub fn read(log: &Path, until_ms: u64) -> Result<Self, AuditError> {
+        let serve = file::directory(log);
+        let list = || mirror::copies(serve).map_err(|source| AuditError::File { path: serve.to_owned(), source });
+        // The copy of a restored authority's log is moved aside at about this time.
+        for _ in 1..READS_MAX {
+            let copies = list()?;
+            let read = Self::read_with(log, copies.clone(), until_ms);
+            if list()? == copies {
+                return read;
+            }
+        }
+        Self::read_with(log, list()?, until_ms)
+    }
+
+    fn read_with(log: &Path, mut logs: Vec<PathBuf>, until_ms: u64) -> Result<Self, AuditError> {
         let mut actions = Self { until_ms, ..Self::default() };
-        read_actions(log, |action| actions.take(action))?;
+        let is_issuers = |path: &PathBuf| path.parent().and_then(Path::file_stem).is_some_and(|name| name == "issuer");
+        logs.retain(|path| !is_issuers(path));
+        logs.insert(0, log.to_owned());
+        let mut begun = HashSet::new();
+        read_merged(&logs, |log, action| {
+            // A line that continues an earlier segment is the first one only if that segment is missing.
+            if begun.insert(log) && action.action == CONTINUE && action.time_ms + UNDER_WAY_MS >= until_ms {
+                actions.missing_before_ms = Some(action.time_ms);
+            }
+            actions.take(action);
+        })?;
         Ok(actions)
     }
 
     fn take(&mut self, action: Action) {
         let is_new = action.time_ms + UNDER_WAY_MS >= self.until_ms;
-        if self.newest_ms == 0 && is_new && action.action == CONTINUE {
-            self.missing_before_ms = Some(action.time_ms);
-        }
         self.newest_ms = self.newest_ms.max(action.time_ms);
         let detail = |name: &str| action.details.get(name).map(String::as_str).unwrap_or_default();
         let machine = || action.subject.strip_prefix("machine/")?.parse::<MachineId>().ok();

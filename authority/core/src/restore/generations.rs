@@ -60,7 +60,10 @@ pub fn missed<'a>(
         None => Ok(missed),
         Some(lost) => Err(refused(
             format!("The backup needs the secret key of generation {lost}, which the issuer does not have any more."),
-            &format!(" Or copy system.{lost}.* from a backup of the issuer's directory, and repeat the command."),
+            &format!(
+                " Or copy system.{lost}.* to the issuer from a backup (`cinnabar-authority restore --no-start --dir DIR \
+                 --config-dir DIR` unpacks one), and repeat the command."
+            ),
         )),
     }
 }

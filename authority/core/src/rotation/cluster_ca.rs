@@ -41,8 +41,9 @@ use crate::digest::sha256;
 use crate::fleet::reports::Reports;
 use crate::issuer::OURSELVES;
 use crate::issuer::certifier::Certifier;
-use crate::limits::{CA_RENEWALS_PER_S_MAX, CERTIFICATE_DAYS, TRUST_REPORT_LIVE};
+use crate::limits::{CA_RENEWALS_PER_S_MAX, TRUST_REPORT_LIVE};
 use crate::metrics;
+use crate::peers::Peers;
 use crate::problem::{Code, Problem, internal};
 use crate::records::publisher::{Plan, PublishError, Publisher};
 use crate::records::record_index::RecordIndex;
@@ -69,6 +70,8 @@ pub struct Dependencies {
     pub follower: Arc<CaFollower>,
     /// Reports of machines, which show the live ones.
     pub reports: Arc<Reports>,
+    /// The other authorities, which get a new CA before a record names it.
+    pub peers: Arc<Peers>,
     /// Clocks.
     pub env: Env,
 }
@@ -239,7 +242,8 @@ impl ClusterCa {
 
     /// Accepts machines that were offline during the whole change, until their certificates of the old CA expire.
     fn let_return(&self, change: &CaChange) -> Result<(), Problem> {
-        let until_ms = change.issues_since_ms + u64::from(CERTIFICATE_DAYS + 1) * 24 * 3_600_000;
+        let days = u64::from(self.deps.certifier.lifetimes().edge_days);
+        let until_ms = change.issues_since_ms + (days + 1) * 24 * 3_600_000;
         let may_return = change.step() == CaStep::Ended && self.deps.env.clock.unix_ms() < until_ms;
         if self.may_return.swap(may_return, Ordering::Relaxed) == may_return {
             return Ok(());
@@ -370,15 +374,16 @@ impl ClusterCa {
     }
 
     async fn introduce(&self, hurried: bool, stolen: bool) -> Result<(), Problem> {
+        let _proposing = self.deps.peers.proposing.lock().await;
         // Before the new CA is made: one that no record names would stay in the issuer until the next change.
         let made = self.deps.certifier.make_next(stolen).await?;
         let (next, link) = (der(&made.certificate_pem)?, der(&made.link_pem)?);
         let Some(last) = self.deps.tls.authorities().into_iter().find(|ca| is_issued_by(&link, ca)) else {
             let detail = "The issuer of this authority has a CA that the cluster does not trust.";
-            return Err(Problem::new(Code::Conflict, detail).hint(
-                "Copy the `ca.*` files from the directory of the issuer that has the right one, and restart this one.",
-            ));
+            let hint = "Empty this authority's host, and run `cinnabar-authority apply`.";
+            return Err(Problem::new(Code::Conflict, detail).hint(hint));
         };
+        self.deps.peers.replicate("the new CA", usize::MAX, self.deps.certifier.export_next()).await?;
         let (last, now_ms) = (Bytes::from(last), self.deps.env.clock.unix_ms());
         let written = self.deps.publisher.transact(|record_index| {
             let before =

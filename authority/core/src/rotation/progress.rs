@@ -314,8 +314,8 @@ fn waits_for_others(rotation: &Rotation, step: Step, fleet: &Fleet<'_>, seen: &O
         Access::Open => None,
         Access::Sealed => Some(format!("the secret key of generation {generation} is sealed")),
         Access::Missing => Some(format!(
-            "this process has no secret key of generation {generation}: copy system.{generation}.* from the data \
-             directory of the process that made it{}",
+            "this process has no secret key of generation {generation}: start an authority that has it, or restore a \
+             backup{}",
             lost(generation)
         )),
     });

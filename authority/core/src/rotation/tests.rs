@@ -360,7 +360,7 @@ fn a_process_without_the_new_secret_key_gives_up_no_old_one_even_by_force() {
     for (step, next) in [(Step::Switch, Next::Switch), (Step::Destroy, Next::Destroy)] {
         sim.missing = Some(generation(2));
         assert_eq!((sim.step(), sim.look()), (step, Next::Wait));
-        assert!(sim.waits().0[0].contains("copy system.2.*"), "{:?}", sim.waits());
+        assert!(sim.waits().0[0].contains("no secret key of generation 2"), "{:?}", sim.waits());
         sim.missing = None;
         assert_eq!(sim.look(), next);
     }

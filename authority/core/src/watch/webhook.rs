@@ -130,7 +130,7 @@ impl Webhook {
 
     /// Sends each change until the watch ends. A message that failed in all attempts is not sent later; the next change
     /// is.
-    pub async fn run(self, mut notices: watch::Receiver<Notice>) {
+    pub async fn run(&self, mut notices: watch::Receiver<Notice>) {
         let mut notified = Notice::default();
         while notices.wait_for(|notice| *notice != notified).await.is_ok() {
             let mut pause = Backoff::new(WEBHOOK_PAUSE_FIRST, WEBHOOK_PAUSE_MAX, self.env.rng.clone());

@@ -85,18 +85,36 @@ impl KeyStorage {
         }
         let (ca, link_pem) = present.successor(validity, rng)?;
         let next = NextCa { certificate_pem: ca.certificate_pem().to_owned(), link_pem };
-        let key = SecretBytes::new(ca.key_pem().as_bytes().to_vec());
+        self.store_next_ca(&next, &SecretBytes::new(ca.key_pem().as_bytes().to_vec()), rng)?;
+        Ok(next)
+    }
+
+    /// The CA that was made, and its private key (PEM), for the other issuers.
+    ///
+    /// # Errors
+    /// As [`KeyStorage::use_next_ca`].
+    pub fn export_next_ca(&self) -> Result<(NextCa, SecretBytes), KeyStorageError> {
+        let next = self.read_next_ca()?.ok_or(KeyStorageError::NoNextCa)?;
+        let key = SecretBytes::new(self.open_next_ca(&next)?.key_pem().as_bytes().to_vec());
+        Ok((next, key))
+    }
+
+    /// Stores a CA that can replace the present one, in place of any other such CA. `key` is PEM.
+    ///
+    /// # Errors
+    /// As [`KeyStorage::make_next_ca`].
+    pub fn store_next_ca(&self, next: &NextCa, key: &SecretBytes, rng: &dyn Rng) -> Result<(), KeyStorageError> {
+        self.remove_ca_file("ca.next.pem")?;
         {
             let file_key = self.ca_file.lock();
-            let sealed = file_key.as_ref().ok_or(KeyStorageError::Sealed)?.seal(&mut generator(rng)?, &key)?;
+            let sealed = file_key.as_ref().ok_or(KeyStorageError::Sealed)?.seal(&mut generator(rng)?, key)?;
             self.files.replace("ca.next.sealed", &sealed, PRIVATE)?;
         }
         // The certificate is written last: if it exists, its key exists, too.
         let certificates = format!("{}{}", next.certificate_pem, next.link_pem);
         self.files.replace("ca.next.pem", certificates.as_bytes(), PUBLIC)?;
         // The file must open before any record names its key.
-        self.open_next_ca(&next)?;
-        Ok(next)
+        self.open_next_ca(next).map(drop)
     }
 
     /// Checks that this CA can replace the present one here, or has replaced it already.

@@ -119,6 +119,7 @@ impl Window {
         let mut state = self.open_now();
         if let Some(until) = state.last_deadline() {
             state.keys.push((until, Arc::new(key)));
+            state.keys.sort_unstable_by_key(|(_, key)| key.generation);
         }
     }
 

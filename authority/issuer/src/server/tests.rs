@@ -11,7 +11,7 @@ use cinnabar_key_storage::directories;
 use cinnabar_key_storage::remote::{IssuerSocket, Remote};
 use cinnabar_kv_api::StoreId;
 use cinnabar_runtime::env::SystemRng;
-use cinnabar_runtime::pki::{Issued, NewKey, Validity};
+use cinnabar_runtime::pki::{Issued, Lifetimes, NewKey, Validity};
 use cinnabar_runtime::random::generator;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
@@ -40,6 +40,7 @@ struct World {
 struct Setup {
     users: Option<Vec<u32>>,
     limits: IssuerLimits,
+    lifetimes: Lifetimes,
     server_user: Option<u32>,
     approvals: u8,
     /// The keys are from a backup.
@@ -80,7 +81,8 @@ impl World {
         let approvals = if setup.restored { approvals.over(&directories::issuer(&dir)).unwrap() } else { approvals };
         let (ca, approvals) = (Arc::new(ca), Arc::new(approvals));
         let context = Context { key_storage: key_storage.clone(), audit, approvals: approvals.clone(), env };
-        let server = Server::new(context, ca.clone(), users, &setup.limits);
+        let mut server = Server::new(context, ca.clone(), users, &setup.limits);
+        server.ca.lifetimes = setup.lifetimes;
         tokio::spawn(Arc::new(Server { unattended, ..server }).serve(listener));
         let remote = Remote::new(&IssuerSocket { socket, user: setup.server_user });
         Self { directory, key_storage, ca, public: system_public, remote, operators, approvals }
@@ -111,6 +113,33 @@ fn pairs() -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_machines_certificate_lasts_as_configured_and_only_its_own_previous_one_makes_it_longer() {
+    const DAY_MS: u64 = 24 * 3600 * 1000;
+    let lifetimes = Lifetimes { edge_days: 3, grace_days: 2, ..Lifetimes::default() };
+    let (world, now_ms) = (World::new(Setup { lifetimes, ..Setup::default() }), Env::system().clock.unix_ms());
+    let forger = CertificateAuthority::create(world.ca.cluster(), Validity::days(99, now_ms), &SystemRng).unwrap();
+    let (long, expired) = (Validity::days(50, now_ms), |days: u64| Validity::days(1, now_ms - (days + 1) * DAY_MS));
+    for (ca, name, validity, is_same_key, days) in [
+        (&*world.ca, "fra-1", long, true, Some(50)),
+        (&*world.ca, "fra-1", long, false, Some(3)),
+        (&*world.ca, "ams-1", long, true, Some(3)),
+        (&forger, "fra-1", long, true, Some(3)),
+        (&*world.ca, "fra-1", expired(1), true, Some(3)),
+        (&*world.ca, "fra-1", expired(3), true, None),
+    ] {
+        let old = ca.issue(&format!("spiffe://acme/edge/{name}").parse().unwrap(), &[], validity, &SystemRng).unwrap();
+        let request = NewKey::request_again(&old.key_pem).unwrap();
+        let request = if is_same_key { request } else { NewKey::generate().unwrap().request_der };
+        let old = x509_parser::pem::parse_x509_pem(old.certificate_pem.as_bytes()).unwrap().1.contents;
+        let issued = world.remote.certify(&"fra-1".parse().unwrap(), &request, &old, "").await;
+        let lasts = issued.ok().map(|issued| (issued.not_after_s - now_ms / 1000) / (DAY_MS / 1000));
+        assert_eq!(lasts, days, "{name}, {validity:?}, same key: {is_same_key}");
+    }
+    let refused = check_lifetimes(&Lifetimes { node_days: 0, ..lifetimes }).unwrap_err();
+    assert_eq!(refused, "lifetimes.node_days: is 0; write 1 to 397");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn every_call_is_answered_and_recorded_in_the_issuers_own_log() {
     let world = World::new(Setup::default());
     let (remote, machine) = (&world.remote, "fra-1".parse().unwrap());
@@ -134,7 +163,7 @@ async fn every_call_is_answered_and_recorded_in_the_issuers_own_log() {
     assert_eq!(open([9; 32]).await.unwrap_err().code(), Code::Internal, "another key than the records'");
 
     let request = NewKey::generate().unwrap().request_der;
-    let issued = remote.certify(&machine, &request, "").await.unwrap();
+    let issued = remote.certify(&machine, &request, &[], "").await.unwrap();
     assert!(issued.certificate_pem.contains("BEGIN CERTIFICATE") && world.lines("spiffe://acme/edge/fra-1") == 1);
 
     let (second, public) = remote.new_generation(world.first(), Generation::FIRST).await.unwrap();

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use cinnabar_abe::seal::{OperatorPublicKey, OperatorSecretKey};
 use cinnabar_authority_api::Generation;
 use cinnabar_key_storage::calls::PublicKeyDigest;
-use cinnabar_key_storage::passphrase::Source;
+use cinnabar_key_storage::passphrase::{CREDENTIALS, Source};
 use cinnabar_runtime::process::config;
 use cinnabar_runtime::{Clock, ProcessError};
 
@@ -20,9 +20,6 @@ use crate::config::UnattendedConfig;
 use crate::digest::sha256;
 use crate::key_storage::KeyStorage;
 use crate::problem::Problem;
-
-/// Environment variable with the directory of a service's credentials, set by systemd.
-const CREDENTIALS: &str = "CREDENTIALS_DIRECTORY";
 
 /// The issuer's credential, with its limits.
 pub struct Unattended {

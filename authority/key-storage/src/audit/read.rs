@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, Read, Seek};
-use std::path::Path;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::path::{Path, PathBuf};
 
 use super::ends::{TAIL_BYTES, is_torn};
 use super::{AuditError, AuditHead, BEGIN, CONTINUE, CUT, LINE_BYTES_MAX, Line, OURSELVES, PART, segments};
@@ -60,27 +60,87 @@ pub struct Action {
 /// # Errors
 /// As [`verify`].
 pub fn read_actions(path: &Path, mut take: impl FnMut(Action)) -> Result<(), AuditError> {
-    let mut open: Option<Action> = None;
-    walk(path, |line, _| {
-        let Line { time_ms, actor, action, subject, details, .. } = line;
-        let texts = details.into_iter().map(|(name, text)| (name, text.as_str().unwrap_or_default().to_owned()));
-        let mut details: BTreeMap<String, String> = texts.collect();
-        let part = details.remove(PART);
-        // `2 of 3` continues the entry that `1 of 3` began.
-        if let (Some(action), true) = (&mut open, part.as_ref().is_some_and(|part| !part.starts_with("1 of "))) {
-            for (name, text) in details {
-                action.details.entry(name).or_default().push_str(&text);
-            }
-            return;
-        }
-        open.replace(Action { time_ms, actor, action, subject, details }).into_iter().for_each(&mut take);
-    })?;
-    open.into_iter().for_each(take);
-    Ok(())
+    read_merged(&[path.to_owned()], |_, action| take(action))
 }
 
-/// Checks every line of a segment and of those before it, and passes it on, with the log's head after it.
-fn walk(path: &Path, mut each: impl FnMut(Line, &AuditHead)) -> Result<Verified, AuditError> {
+/// Passes on the actions of several logs in the order of their times, each with the position of its log in the list.
+/// An action that several copies of a log have is passed on once. All logs are verified first.
+///
+/// # Errors
+/// As [`verify`].
+pub fn read_merged(paths: &[PathBuf], mut take: impl FnMut(usize, Action)) -> Result<(), AuditError> {
+    let mut logs = paths.iter().map(|path| Cursor::open(path)).collect::<Result<Vec<_>, _>>()?;
+    let mut heads = logs.iter_mut().map(Cursor::action).collect::<Result<Vec<_>, _>>()?;
+    loop {
+        let waiting = heads.iter().enumerate().filter_map(|(n, head)| Some((n, head.as_ref()?)));
+        let Some((n, action)) = waiting.min_by_key(|(_, action)| action.time_ms) else { return Ok(()) };
+        let action = action.clone();
+        for (head, log) in heads.iter_mut().zip(&mut logs).filter(|(head, _)| head.as_ref() == Some(&action)) {
+            *head = log.action()?;
+        }
+        take(n, action);
+    }
+}
+
+/// A position in a log that was verified.
+struct Cursor {
+    path: PathBuf,
+    /// The closed segments that are left, the newest first.
+    closed: Vec<PathBuf>,
+    last: Option<File>,
+    reader: Option<BufReader<File>>,
+    /// Verified lines that are left.
+    left: u64,
+    /// An action that the next line may continue.
+    open: Option<Action>,
+}
+
+impl Cursor {
+    fn open(path: &Path) -> Result<Self, AuditError> {
+        let verified = verify(path, None)?;
+        let (last, mut closed) = all_segments(path)?;
+        closed.reverse();
+        let left = if verified.first == 0 { 0 } else { verified.head.seq - verified.first + 1 };
+        Ok(Self { path: path.to_owned(), closed, last: Some(last), reader: None, left, open: None })
+    }
+
+    fn line(&mut self) -> io::Result<Option<Line>> {
+        let mut bytes = Vec::new();
+        while self.left > 0 {
+            if let Some(reader) = &mut self.reader
+                && reader.by_ref().take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut bytes)? > 0
+            {
+                self.left -= 1;
+                return Line::read(bytes.trim_ascii_end()).map(|(line, _)| Some(line)).map_err(io::Error::other);
+            }
+            let next = self.closed.pop().map(File::open).transpose()?.or_else(|| self.last.take());
+            self.reader =
+                Some(BufReader::new(next.ok_or_else(|| io::Error::other("a segment was removed meanwhile"))?));
+        }
+        Ok(None)
+    }
+
+    fn action(&mut self) -> Result<Option<Action>, AuditError> {
+        while let Some(line) = self.line().map_err(|source| AuditError::File { path: self.path.clone(), source })? {
+            let Line { time_ms, actor, action, subject, details, .. } = line;
+            let texts = details.into_iter().map(|(name, text)| (name, text.as_str().unwrap_or_default().to_owned()));
+            let mut details: BTreeMap<String, String> = texts.collect();
+            let part = details.remove(PART);
+            // `2 of 3` continues the entry that `1 of 3` began.
+            if let (Some(action), true) = (&mut self.open, part.is_some_and(|part| !part.starts_with("1 of "))) {
+                for (name, text) in details {
+                    action.details.entry(name).or_default().push_str(&text);
+                }
+            } else if let Some(whole) = self.open.replace(Action { time_ms, actor, action, subject, details }) {
+                return Ok(Some(whole));
+            }
+        }
+        Ok(self.open.take())
+    }
+}
+
+/// A segment, and the paths of those before it, the oldest first.
+fn all_segments(path: &Path) -> Result<(File, Vec<PathBuf>), AuditError> {
     let failed = |source| AuditError::File { path: path.to_owned(), source };
     // Opened first: it may be closed and get another name while the others are read.
     let mut last = File::open(path).map_err(failed)?;
@@ -88,8 +148,14 @@ fn walk(path: &Path, mut each: impl FnMut(Line, &AuditHead)) -> Result<Verified,
     BufReader::new(&last).take(LINE_BYTES_MAX as u64).read_until(b'\n', &mut line).map_err(failed)?;
     last.rewind().map_err(failed)?;
     let first = Line::read(line.trim_ascii_end()).map_or(0, |(line, _)| line.seq);
+    Ok((last, segments::before(path, first).map_err(failed)?))
+}
+
+/// Checks every line of a segment and of those before it, and passes it on, with the log's head after it.
+fn walk(path: &Path, mut each: impl FnMut(Line, &AuditHead)) -> Result<Verified, AuditError> {
+    let (last, closed) = all_segments(path)?;
     let mut verified = Verified { cluster: String::new(), first: 0, head: AuditHead::NONE, cuts: 0, torn_bytes: 0 };
-    for path in segments::before(path, first).map_err(failed)? {
+    for path in closed {
         let file = File::open(&path).map_err(|source| AuditError::File { path: path.clone(), source })?;
         walk_segment(&path, file, &mut verified, &mut each)?;
         if verified.torn_bytes > 0 {

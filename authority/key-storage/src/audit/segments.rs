@@ -17,12 +17,12 @@ const DIGITS: usize = 20;
 /// Ending of the temporary name.
 const NEXT: &str = ".next";
 
-fn closed_path(log: &Path, first: u64) -> PathBuf {
+pub(super) fn closed_path(log: &Path, first: u64) -> PathBuf {
     with_ending(log, &format!(".{first:0DIGITS$}"))
 }
 
 /// The number in a closed segment's name.
-fn number(path: &Path) -> Option<u64> {
+pub(super) fn number(path: &Path) -> Option<u64> {
     path.extension()?.to_str().filter(|digits| digits.len() == DIGITS)?.parse().ok()
 }
 

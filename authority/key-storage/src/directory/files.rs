@@ -315,6 +315,7 @@ impl Directory {
         generation: Generation,
         public: &Public,
     ) -> Result<(PublicKey, bool), KeyStorageError> {
+        self.finish_import(generation)?;
         let name = public_name(generation);
         let damaged = |problem| KeyStorageError::Damaged { path: self.0.join(&name), problem };
         let bytes = self
@@ -398,6 +399,44 @@ impl Directory {
         };
         failpoint::step_now("write public key", || write(self.file(&public_name(generation)), public_key, PUBLIC))?;
         failpoint::step_now("write secret key", || write(self.path(Secret::System(generation)), sealed, PRIVATE))
+    }
+
+    /// Writes the files of a generation that another issuer has made. Returns false, and changes nothing, if this
+    /// directory has another secret key with this number, or has destroyed this one.
+    ///
+    /// # Errors
+    /// [`KeyStorageError::File`], [`KeyStorageError::TooManyGenerations`].
+    pub fn import_generation(
+        &self,
+        generation: Generation,
+        public_key: &[u8],
+        sealed: &[u8],
+    ) -> Result<bool, KeyStorageError> {
+        self.finish_import(generation)?;
+        let known = self.read(&public_name(generation), PUBLIC_KEY_BYTES + SIGNATURE_BYTES);
+        let is_known = known.is_ok_and(|known| known.starts_with(public_key));
+        let here = self.generations()?;
+        if here.contains(&generation) || is_known {
+            return Ok(here.contains(&generation) && is_known);
+        }
+        if here.len() >= GENERATIONS_MAX {
+            return Err(KeyStorageError::TooManyGenerations);
+        }
+        // The public key last: alone, it would mark the generation as destroyed here.
+        let waiting = format!("system.{generation}.import");
+        self.replace(&waiting, public_key, PUBLIC)?;
+        self.replace_sealed(Secret::System(generation), sealed)?;
+        self.finish_import(generation).map(|()| true)
+    }
+
+    /// Moves the public key of an imported generation into place, if its secret key is there: also after a crash.
+    fn finish_import(&self, generation: Generation) -> Result<(), KeyStorageError> {
+        let (from, path) = (self.file(&format!("system.{generation}.import")), self.file(&public_name(generation)));
+        if !from.exists() || !self.path(Secret::System(generation)).exists() {
+            return Ok(());
+        }
+        let moved = fs::rename(from, &path).and_then(|()| File::open(&self.0)?.sync_all());
+        moved.map_err(|source| KeyStorageError::File { path, source })
     }
 
     pub(super) fn generations(&self) -> Result<Vec<Generation>, KeyStorageError> {

@@ -13,7 +13,7 @@ use cinnabar_abe::seal::{FileKey, Recipient, SEALED_FILE_BYTES_MAX, SealedFile};
 use cinnabar_abe::signature::RecordSigningKey;
 use cinnabar_authority_api::records::Signers;
 use cinnabar_runtime::Rng;
-use cinnabar_runtime::file::{PRIVATE, read_bounded};
+use cinnabar_runtime::file::{PRIVATE, read_bounded, remove_if_there};
 use cinnabar_runtime::random::generator;
 
 use super::files::Public;
@@ -21,6 +21,9 @@ use super::{KeyDirectory, KeyStorageError, Opener, Secret};
 
 /// Name of the file of the next key.
 const NEXT_FILE: &str = "records.next";
+/// Name of the file of a next key that another authority has made. This one never proposes it: a thief may have sent
+/// it.
+const OFFERED_FILE: &str = "records.offered";
 
 impl KeyDirectory {
     /// Opens the record-signing key, and checks that `public.json` is signed with it.
@@ -56,7 +59,33 @@ impl KeyDirectory {
     /// # Errors
     /// [`KeyStorageError::File`], [`KeyStorageError::Damaged`].
     pub fn next_records(&self) -> Result<Option<RecordSigningKey>, KeyStorageError> {
-        let path = self.files.file(NEXT_FILE);
+        self.read_records(NEXT_FILE)
+    }
+
+    /// The key that another authority has offered last, as [`KeyDirectory::next_records`].
+    ///
+    /// # Errors
+    /// As there.
+    pub fn offered_records(&self) -> Result<Option<RecordSigningKey>, KeyStorageError> {
+        self.read_records(OFFERED_FILE)
+    }
+
+    /// Stores a key that another authority has made, and that records may name soon.
+    ///
+    /// # Errors
+    /// As [`KeyDirectory::make_next_records`].
+    pub fn offer_records(&self, key: &RecordSigningKey, rng: &dyn Rng) -> Result<(), KeyStorageError> {
+        self.write_records(OFFERED_FILE, key, rng)
+    }
+
+    fn write_records(&self, name: &str, key: &RecordSigningKey, rng: &dyn Rng) -> Result<(), KeyStorageError> {
+        let file_key = self.records_file.lock();
+        let sealed = file_key.as_ref().ok_or(KeyStorageError::Sealed)?.seal(&mut generator(rng)?, &key.to_bytes())?;
+        self.files.replace(name, &sealed, PRIVATE)
+    }
+
+    fn read_records(&self, name: &str) -> Result<Option<RecordSigningKey>, KeyStorageError> {
+        let path = self.files.file(name);
         let bytes = match read_bounded(&path, SEALED_FILE_BYTES_MAX) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             read => read.map_err(|source| KeyStorageError::File { path: path.clone(), source })?,
@@ -78,18 +107,39 @@ impl KeyDirectory {
         if let Some(next) = self.next_records()? {
             return Ok(next);
         }
-        let random = &mut generator(rng)?;
-        let next = RecordSigningKey::generate(random);
-        {
-            let file_key = self.records_file.lock();
-            let sealed = file_key.as_ref().ok_or(KeyStorageError::Sealed)?.seal(random, &next.to_bytes())?;
-            self.files.replace(NEXT_FILE, &sealed, PRIVATE)?;
-        }
+        let next = RecordSigningKey::generate(&mut generator(rng)?);
+        self.write_records(NEXT_FILE, &next, rng)?;
         // The file must open before any record names its key.
         self.next_records()?.filter(|read| *read == next).ok_or_else(|| KeyStorageError::Damaged {
             path: self.files.file(NEXT_FILE),
             problem: "it is not what was written",
         })
+    }
+
+    /// Deletes the next key, which no record may name: a copy of this directory must not get to know a later key.
+    ///
+    /// # Errors
+    /// [`KeyStorageError::File`].
+    pub fn discard_next_records(&self) -> Result<(), KeyStorageError> {
+        let path = self.files.file(NEXT_FILE);
+        remove_if_there(&path).map_err(|source| KeyStorageError::File { path, source })
+    }
+
+    /// Makes a key that another authority has made the next one here, since the records name it.
+    ///
+    /// # Errors
+    /// As [`KeyDirectory::make_next_records`].
+    pub fn adopt_records(&self, newest: &RecordSigningKey, rng: &dyn Rng) -> Result<(), KeyStorageError> {
+        if newest.verifying_key() == self.record_verifying_key() || self.next_records()?.as_ref() == Some(newest) {
+            return Ok(());
+        }
+        self.write_records(NEXT_FILE, newest, rng)?;
+        self.forget_offered()
+    }
+
+    fn forget_offered(&self) -> Result<(), KeyStorageError> {
+        let path = self.files.file(OFFERED_FILE);
+        remove_if_there(&path).map_err(|source| KeyStorageError::File { path, source })
     }
 
     /// Stores the list of signing keys from the records. `newest` is the newest of them; if it is the next key in this
@@ -144,6 +194,8 @@ impl KeyDirectory {
             let problem = "it is about to replace records.sealed: try again in a moment";
             return Err(KeyStorageError::Damaged { path: next, problem });
         }
+        // It would not open with the new file's key.
+        self.forget_offered()?;
         self.files.replace_sealed(Secret::Records, sealed)?;
         *known = Some(file_key);
         Ok(())

@@ -47,8 +47,9 @@ const MEANT: &[(&str, &str)] = &[
     ("PATCH /client/v4/zones/{zone}/custom_certificates/{id}", "z"),
     ("DELETE /client/v4/zones/{zone}/custom_certificates/{id}", "z"),
     ("GET /client/v4/user/tokens/verify", "z"),
-    // A machine that enrols has its token in the body.
+    // A machine that enrols, or a person who signs in, has the token in the body.
     ("POST /v1/enrol", "aztop"),
+    ("POST /v1/login", "aztop"),
     ("POST /v1/machine_tokens", "op"),
     ("GET /v1/machines", "to"),
     ("POST /v1/machines:revoke", "o"),

@@ -90,6 +90,7 @@ async fn begin_as(name: &str, world: &World) -> Process {
         tls: tls.clone(),
         follower: Arc::new(CaFollower::new(tls.clone(), directory.join(TRUST_FILE)).unwrap()),
         reports: reports.clone(),
+        peers: Arc::default(),
         env,
     };
     Process { cluster_ca: ClusterCa::new(name, deps), clock, tls, certifier, reports, keys }
@@ -319,7 +320,13 @@ async fn a_stolen_key_impersonates_no_machine_that_enrolled_with_an_older_releas
     let caller = |Node(who, key, _): &Node| {
         let request = CertificateRequest::from_bytes(&key.request_der).unwrap();
         let key_sha256 = sha256(&request.public_key_der());
-        MachineCaller { id: who.name.as_str().parse().unwrap(), key_sha256, not_after_s: i64::MAX, address: None }
+        MachineCaller {
+            id: who.name.as_str().parse().unwrap(),
+            key_sha256,
+            not_after_s: i64::MAX,
+            certificate: [].into(),
+            address: None,
+        }
     };
     let id = caller(&fra).id;
     process.reports.take(&id, &"fra".parse().unwrap(), Report::default(), |_| true).unwrap();

@@ -32,7 +32,9 @@ async fn client_as(world: &World, name: &str, identity: Option<&str>, certificat
     });
     let mut server = Server::builder().layer(with_peer).layer(guard());
     tokio::spawn(
-        server.add_service(MachineService::server(world.api.machines.clone().unwrap())).serve_with_incoming(incoming),
+        server
+            .add_service(MachineService::server(world.api.machines.clone().unwrap(), Vec::new()))
+            .serve_with_incoming(incoming),
     );
     MachineClient::new(uds_channel(&socket))
 }

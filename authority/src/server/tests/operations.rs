@@ -175,6 +175,8 @@ fn machine_operations() -> Vec<Operation> {
     vec![
         operation("POST /v1/enrol", "enrol", "Gives a machine its first certificate, for its token")
             .reads::<http::EnrolRequest>("Enrolment"),
+        operation("POST /v1/login", "login", "Gives a person a short-lived certificate, for an ID token")
+            .reads::<http::LoginRequest>("LoginRequest"),
         operation(
             "POST /v1/machine_tokens",
             "machineToken",

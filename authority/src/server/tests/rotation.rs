@@ -95,7 +95,8 @@ impl Edge {
     fn all() -> Vec<Self> {
         let edge = |center: &str| {
             let id = format!("{center}-1").parse().unwrap();
-            let caller = MachineCaller { id, key_sha256: [0; 32], not_after_s: i64::MAX, address: None };
+            let caller =
+                MachineCaller { id, key_sha256: [0; 32], not_after_s: i64::MAX, certificate: [].into(), address: None };
             Self { caller, keys: BTreeMap::new(), proven: 0 }
         };
         ["fra", "ams", "waw", "par", "iad", "bom"].map(edge).into()
@@ -384,7 +385,7 @@ async fn a_process_without_the_new_secret_key_reports_it_and_continues_with_the_
     assert_eq!(edges[0].keys.keys().collect::<Vec<_>>(), [&Generation::FIRST]);
     edges.iter().for_each(|edge| edge.report(&other));
     let waits = other.rotation().waits_for;
-    assert!(waits[0].machine.is_none() && waits[0].reason.contains("copy system.2.*"), "{waits:?}");
+    assert!(waits[0].machine.is_none() && waits[0].reason.contains("no secret key of generation 2"), "{waits:?}");
     // It cannot start another rotation, and the attempt leaves no secret key behind.
     let refused = other.rotations.start("eve", Because::Routine, false).await.unwrap_err();
     assert_eq!(refused.code(), Code::RotationUnderWay);

@@ -310,7 +310,7 @@ fn these_are_all_calls_of_sessions() {
     };
     let changes = "checkPolicy createCertificate replaceCertificate deleteCertificate deployCertificate offerPrewrap \
                    undoReplacement createRequest deleteRequest putSecret deleteSecret cloudflareCreate cloudflareEdit \
-                   cloudflareDelete enrol revokeMachines drain undrain restrict liftRestriction signIn signOut";
+                   cloudflareDelete enrol login revokeMachines drain undrain restrict liftRestriction signIn signOut";
     assert_eq!(allowed(false), changes);
     let reads = "openApi listZones getZone listTokens listOperatorTokens listClients listCertificates getCertificate \
                  listAllCertificates listFormerCertificates listRequests getRequest listSecrets getSecret \

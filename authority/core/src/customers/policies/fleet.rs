@@ -18,7 +18,7 @@ use super::Decision;
 use super::effective::{Effective, OwnPolicy};
 use super::revocation::Waiver;
 use crate::fleet::inventory::Inventory;
-use crate::fleet::preview::{RoundTrips, live_sets, preview, regions, unmoved_sets};
+use crate::fleet::preview::{RoundTrips, holding_sets, live_sets, preview, regions};
 use crate::problem::{Code, Problem};
 use crate::records::holders::Regions;
 use crate::records::record_index::RecordIndex;
@@ -29,8 +29,8 @@ pub struct Fleet {
     pub(super) schema: (SchemaVersion, Schema),
     /// Each set of attributes that machines have, and the data centers with such machines.
     pub(super) sets: Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>,
-    /// The same without the machines that moved into a restricted place; none without a restriction.
-    unmoved: Option<Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>>,
+    /// The same without the machines that are unreachable or moved into a restricted place; none if there can be none.
+    holding: Option<Vec<(Arc<Attributes>, BTreeSet<DataCenterId>)>>,
     /// Attributes from elsewhere that machines in a restricted place have in the active generation.
     misplaced: Vec<Arc<Attributes>>,
     regions: Regions,
@@ -64,9 +64,10 @@ impl Fleet {
                 misplaced.extend(active.map(|(_, set)| set).filter(|set| place.allowed.is_satisfied_by(set)).cloned());
             }
         }
-        let unmoved = place.map(|place| unmoved_sets(record_index, generation, Some(&place)));
+        let may_differ = place.is_some() || !record_index.unreachable().is_empty();
+        let holding = may_differ.then(|| holding_sets(record_index, generation, place.as_ref()));
         let sets = live_sets(record_index, generation);
-        Ok(Self { unmoved, misplaced, ..Self::new((version, schema.clone()), sets, restriction.cloned()) })
+        Ok(Self { holding, misplaced, ..Self::new((version, schema.clone()), sets, restriction.cloned()) })
     }
 
     /// All machines of an inventory, as if each were running and had been issued the attributes listed there.
@@ -96,7 +97,7 @@ impl Fleet {
             let labels = set.labels().collect::<HashSet<String>>();
             held.retain(|label| labels.contains(label));
         }
-        Self { schema, regions: regions(&sets), sets, unmoved: None, misplaced: Vec::new(), held, restriction }
+        Self { schema, regions: regions(&sets), sets, holding: None, misplaced: Vec::new(), held, restriction }
     }
 
     /// Compiles a text with the labels that every machine has.
@@ -158,7 +159,7 @@ impl Fleet {
 
     /// The holders of keys under a policy, and the consequences for redundancy and latency.
     pub fn preview(&self, policy: &Policy, inventory: &Inventory, measured: &RoundTrips) -> Preview {
-        preview(policy, self.unmoved.as_ref().unwrap_or(&self.sets), &self.regions, inventory, measured)
+        preview(policy, self.holding.as_ref().unwrap_or(&self.sets), &self.regions, inventory, measured)
     }
 
     /// The data centers of each region.

@@ -191,7 +191,8 @@ impl Running {
         let (_, block) = x509_parser::pem::parse_x509_pem(certificate.certificate_pem.as_bytes()).unwrap();
         let key_sha256 = sha256(block.parse_x509().unwrap().public_key().raw);
         let not_after_s = certificate.not_after_s.try_into().unwrap();
-        let caller = MachineCaller { id: id(machine), key_sha256, not_after_s, address: Some(SOURCE) };
+        let caller =
+            MachineCaller { id: id(machine), key_sha256, not_after_s, certificate: [].into(), address: Some(SOURCE) };
         Member { caller, request }
     }
 
@@ -266,7 +267,8 @@ async fn a_process_that_has_not_heard_of_an_enrolment_does_not_repeat_it() {
     let request = NewKey::generate().unwrap().request_der;
     running.machines.enrol(&secret, &request).await.unwrap();
     let key_sha256 = running.publisher.record_index().read().enrolled(&id("fra-1")).unwrap().key_sha256;
-    let caller = MachineCaller { id: id("fra-1"), key_sha256, not_after_s: i64::MAX, address: None };
+    let caller =
+        MachineCaller { id: id("fra-1"), key_sha256, not_after_s: i64::MAX, certificate: [].into(), address: None };
     let before = running.record("fra-1");
     assert_eq!(behind.enrol(&secret, &request).await.unwrap_err().code(), Code::Conflict);
     // Nor does it issue keys to a machine that was revoked meanwhile.
@@ -357,7 +359,7 @@ async fn a_process_without_one_secret_key_issues_the_others_and_names_the_missin
     running.put(System { state: State::Destroyed, ..first }).await;
     let refused = running.machines.keys(&caller).await.unwrap_err();
     assert_eq!(refused.code(), Code::Sealed);
-    assert!(refused.advice().unwrap().contains("system.2.sealed"), "{refused:?}");
+    assert!(refused.advice().unwrap().contains("has generation 2"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

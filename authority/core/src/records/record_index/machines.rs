@@ -1,6 +1,6 @@
 //! Machines in the record index: the attributes that each was issued in every generation, ready for policy checks.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use cinnabar_abe::Attributes;
@@ -95,6 +95,17 @@ impl RecordIndex {
     /// Machines that accept work: neither revoked nor draining.
     pub fn live(&self) -> impl Iterator<Item = (&MachineId, &MachineInfo)> {
         self.trusted().filter(|(_, machine)| machine.state == MachineState::Live)
+    }
+
+    /// Live machines that their peers cannot reach: they count as holders of no key.
+    pub fn unreachable(&self) -> &BTreeSet<MachineId> {
+        &self.unreachable
+    }
+
+    /// Replaces the [unreachable](Self::unreachable) machines.
+    pub fn set_unreachable(&mut self, machines: BTreeSet<MachineId>) {
+        self.unreachable = machines;
+        self.changes += 1;
     }
 
     /// Revoked machines.

@@ -101,7 +101,8 @@ fn notice(holders: usize) -> Notice {
 async fn a_change_arrives_once_with_the_secret_and_is_repeated_when_it_is_refused() {
     let mut receiver = Receiver::start(&[500, 204]);
     let (notices, seen) = watch::channel(Notice::default());
-    tokio::spawn(load(receiver.conf()).unwrap().run(seen));
+    let webhook = load(receiver.conf()).unwrap();
+    tokio::spawn(async move { webhook.run(seen).await });
     notices.send(notice(1)).unwrap();
     for _ in 0..2 {
         let request = receiver.came.recv().await.unwrap();
@@ -158,7 +159,8 @@ async fn an_unresponsive_receiver_costs_bounded_attempts_and_holds_nobody_up() {
     let env = Env { net: Arc::new(Deaf(dialed.clone())), ..Env::system() };
     let conf = WebhookConfig { header_file: None, ..receiver.conf() };
     let (notices, seen) = watch::channel(Notice::default());
-    let running = tokio::spawn(Webhook::load(conf, "acme".parse().unwrap(), env).unwrap().run(seen));
+    let webhook = Webhook::load(conf, "acme".parse().unwrap(), env).unwrap();
+    let running = tokio::spawn(async move { webhook.run(seen).await });
     for holders in 0..1_000 {
         // Returns at once: nothing is queued.
         notices.send(notice(holders)).unwrap();

@@ -160,7 +160,13 @@ impl Scene {
         // This also resets its rate limits.
         self.reports.forget(&id);
         if in_use.iter().any(|generation| !host.keys.contains_key(generation)) {
-            let caller = MachineCaller { id: id.clone(), key_sha256: [0; 32], not_after_s: i64::MAX, address: None };
+            let caller = MachineCaller {
+                id: id.clone(),
+                key_sha256: [0; 32],
+                not_after_s: i64::MAX,
+                certificate: [].into(),
+                address: None,
+            };
             for key in self.machines.keys(&caller).await.unwrap_or_default() {
                 host.keys.entry(key.generation).or_insert((host.center, key.key.expose().to_vec()));
             }
