@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use cinnabar_authority_api::client::MachineClient;
 use cinnabar_authority_api::records::MachineState;
 use cinnabar_authority_api::trust::{CaFollower, TRUST_FILE};
 use cinnabar_authority_api::{DataCenterId, MachineId, Verifier};
@@ -25,6 +24,7 @@ use cinnabar_runtime::{AcceptorLimits, Env, ProcessError, Role, Shutdown, Tls, d
 use tonic::service::Routes as Grpc;
 
 use crate::adapter::Adapter;
+use crate::authorities;
 use crate::canary::history::History;
 use crate::canary::{Prober, Sign};
 use crate::config::EdgeConfig;
@@ -39,8 +39,9 @@ use crate::limits::{
     POLL_INTERVAL, REFUSED_CONNECTIONS_MAX, STARTUP_CATCH_UP_MAX, STARTUP_POLL_INTERVAL,
 };
 use crate::metrics;
+use crate::readiness::{Readiness, Sources};
 use crate::record_index::{RecordIndex, RecordIndexParams, Staleness};
-use crate::reports::{Reports, UpstreamPath};
+use crate::reports::{Contacts, Reports, UpstreamPath};
 use crate::router::{Router, RouterConfig};
 use crate::server::agent::AgentService;
 use crate::server::catalog::Catalog;
@@ -108,9 +109,8 @@ pub async fn run_seen(
     let keyring = Keyring::new(record_index.clone(), keys.clone());
     let node = replica.node().clone();
     show(Running { node, record_index: record_index.clone(), keys: keys.clone(), keyring: keyring.clone() });
-    let channel = replica.tls().channel(&conf.authority.address, &[Role::Authority], None, env.net.clone());
-    let authority = MachineClient::new(channel);
     let shutdown = replica.shutdown().clone();
+    let authority = authorities::connect(&conf, replica.tls(), &env, &shutdown);
 
     let (routing, canaries) = start_signing(&conf, &replica, &env, &record_index, &keyring, begun, version)?;
     shutdown.spawn(follow_enrolment(key.clone(), replica.tls().clone(), shutdown.clone()));
@@ -127,14 +127,15 @@ pub async fn run_seen(
         env: env.clone(),
     };
     shutdown.spawn(identity.run(shutdown.clone()));
-    let follower = follow_ca(&conf, &pins, replica.tls())?;
-    shutdown.spawn(follower.run(vec![conf.authority.address.clone()], env.clone(), shutdown.clone()));
+    let (follower, known) = (follow_ca(&conf, &pins, replica.tls())?, authority.clone());
+    shutdown.spawn(follower.run(move || known.addresses(), env.clone(), shutdown.clone()));
     let reports = Reports {
         authority,
         record_index: record_index.clone(),
         keyring: keyring.clone(),
         address: conf.address(),
         version: version.to_owned(),
+        contacts: contacts(routing.clone()),
         round_trips: Arc::new(move || routing.get().map_or_else(BTreeMap::new, |router| router.round_trips())),
         upstream_path: upstream_path(replica.replica().clone()),
         canaries,
@@ -145,6 +146,11 @@ pub async fn run_seen(
     let ended = replica.run().await;
     drop(key);
     ended
+}
+
+/// The machines that the router probes, as soon as signing has started.
+fn contacts(routing: Routing) -> Contacts {
+    Box::new(move || routing.get().map_or_else(Vec::new, |router| router.contacts()))
 }
 
 /// The replica's path while it has an upstream.
@@ -274,8 +280,8 @@ fn refuse_demo_only(conf: &EdgeConfig) -> Result<(), ProcessError> {
     Ok(())
 }
 
-/// Records and keys, as soon as they are loaded and the copy has had time to catch up.
-type LoadedState = Arc<OnceLock<(RecordIndex, Keyring)>>;
+/// The inputs of the readiness checks, as soon as they are loaded and the copy has had time to catch up.
+type LoadedState = Arc<OnceLock<(RecordIndex, Keyring, Readiness)>>;
 
 fn check_health(health: &Health, begun: &LoadedState, limits: Staleness) {
     const READING: &str = "the copy's records are being read and brought up to date";
@@ -291,6 +297,10 @@ fn check_health(health: &Health, begun: &LoadedState, limits: Staleness) {
         let open = keyring.open_policies();
         if keyring.initial_scan_done() { Ok(format!("{open} open")) } else { Err(format!("{open} open, more pending")) }
     });
+    let known = begun.clone();
+    health.check_ready("signatures", move || known.get().ok_or(READING)?.2.check());
+    let known = begun.clone();
+    health.check_on_request("holders", move || known.get().ok_or(READING)?.2.check_all());
 }
 
 /// Updates the gauges, this machine's labels in the store's status, and its attributes for rollouts.
@@ -368,7 +378,8 @@ impl SigningSetup {
         listener: Option<Listeners>,
     ) -> Result<(), ProcessError> {
         self.shutdown.run_or_stop(self.catch_up()).await;
-        let _ = self.begun.set((self.record_index.clone(), self.keyring.clone()));
+        let readiness = Readiness::default();
+        let _ = self.begun.set((self.record_index.clone(), self.keyring.clone(), readiness.clone()));
         let Some(data_center) = self.placed().await? else { return Ok(()) };
         let Self { conf, env, record_index, tls, shutdown, .. } = &self;
         let mut metrics = SignMetrics::new();
@@ -379,12 +390,16 @@ impl SigningSetup {
         // This is the only place that sets it.
         let _ = self.routing.set(router.clone());
         self.probe_canaries(service.clone());
+        let (keyring, tls) = (self.keyring.clone(), tls.clone());
+        let sources = Sources { record_index: record_index.clone(), keyring, router: router.clone(), tls: tls.clone() };
+        shutdown.spawn(readiness.clone().run(sources, env.clock.clone(), shutdown.clone()));
         let catalog = Arc::new(Catalog::new(record_index.clone()));
         let agent = AgentService {
             catalog: catalog.clone(),
             record_index: record_index.clone(),
             keyring: self.keyring.clone(),
             router,
+            readiness,
             sign: service.clone(),
             distances: self.distances.clone(),
             replica: self.replica.clone(),

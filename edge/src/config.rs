@@ -128,7 +128,7 @@ pub struct MachineConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AuthorityConfig {
-    /// `host:port` on which the authority serves machines.
+    /// `host:port` on which the authorities serve machines, separated by commas. One is enough: it names the others.
     pub address: String,
 }
 
@@ -231,8 +231,8 @@ impl EdgeConfig {
             );
         }
         self.keyless.files()?;
-        if !is_address(&self.authority.address) {
-            return invalid("authority.address", "must be host:port");
+        if !self.authority.address.split(',').all(is_address) {
+            return invalid("authority.address", "must be host:port, or several of them separated by commas");
         }
         for (field, uids) in
             [("local.allow_uids", &self.local.allow_uids), ("local.secret_uids", &self.local.secret_uids)]

@@ -11,6 +11,7 @@
 
 pub mod adapter;
 pub mod app;
+mod authorities;
 pub mod canary;
 pub mod config;
 pub mod distance;
@@ -22,6 +23,7 @@ pub mod keyring;
 pub mod keyserver_client;
 pub mod limits;
 pub mod metrics;
+pub mod readiness;
 pub mod record_index;
 pub mod reports;
 pub mod router;

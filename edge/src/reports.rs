@@ -10,8 +10,10 @@ use std::time::Duration;
 use cinnabar_authority_api::client::{ClientError, MachineClient};
 use cinnabar_authority_api::problem::Code;
 use cinnabar_authority_api::records::FORMAT;
-use cinnabar_authority_api::report::{ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, UPSTREAM_PATH_MAX, VERSION_BYTES_MAX};
-use cinnabar_authority_api::{DataCenterId, proto};
+use cinnabar_authority_api::report::{
+    PROBED_MAX, ROUND_TRIP_US_MAX, ROUND_TRIPS_MAX, UPSTREAM_PATH_MAX, VERSION_BYTES_MAX,
+};
+use cinnabar_authority_api::{DataCenterId, MachineId, proto};
 use cinnabar_runtime::threads::blocking;
 use cinnabar_runtime::{Clock, NodeName, Shutdown};
 
@@ -20,6 +22,7 @@ use crate::keyring::Keyring;
 use crate::limits::POLL_INTERVAL;
 use crate::metrics;
 use crate::record_index::RecordIndex;
+use crate::router::pool::Contact;
 
 /// Time between two reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -28,6 +31,9 @@ pub const REPORT_AGAIN: Duration = Duration::from_secs(6);
 
 /// Round trips to other data centers, in microseconds, as the router measures them.
 pub type RoundTrips = Arc<dyn Fn() -> BTreeMap<DataCenterId, u32> + Send + Sync>;
+
+/// The machines that the router probes.
+pub type Contacts = Box<dyn Fn() -> Vec<(MachineId, Contact)> + Send + Sync>;
 
 /// Names of the nodes through which this machine copies the store, the voter first; empty without an upstream.
 pub type UpstreamPath = Box<dyn Fn() -> Vec<String> + Send + Sync>;
@@ -46,6 +52,8 @@ pub struct Reports {
     pub version: String,
     /// The round trips that the router measured.
     pub round_trips: RoundTrips,
+    /// The results of the router's probes.
+    pub contacts: Contacts,
     /// The path of the store's log to this machine.
     pub upstream_path: UpstreamPath,
     /// The counts of the probes of canaries.
@@ -64,7 +72,13 @@ impl Reports {
         // An upstream chooses these names, and must not be able to make the whole report invalid.
         upstream_path.retain(|name| name.parse::<NodeName>().is_ok());
         upstream_path.drain(..upstream_path.len().saturating_sub(UPSTREAM_PATH_MAX));
+        let probed = (self.contacts)().into_iter().filter(|(_, contact)| *contact != Contact::Unknown).take(PROBED_MAX);
+        let (unreachable, reached): (Vec<_>, Vec<_>) =
+            probed.partition(|(_, contact)| *contact == Contact::Unreachable);
+        let names = |list: Vec<(MachineId, Contact)>| list.iter().map(|(machine, _)| machine.to_string()).collect();
         proto::ReportRequest {
+            unreachable: names(unreachable),
+            reached: names(reached),
             upstream_path,
             behind_ms: local.behind_ms(self.clock.unix_ms()).max(1),
             behind_entries: local.committed().saturating_sub(local.applied_index()),
@@ -163,6 +177,7 @@ mod tests {
             address: "[::1]:7001".to_owned(),
             version: format!("0.1.0\u{7f} {}", "x".repeat(100)),
             round_trips: Arc::new(move || trips.clone()),
+            contacts: Box::new(|| (0..99).map(|n| (format!("m{n}").parse().unwrap(), Contact::Signs)).collect()),
             upstream_path: Box::new(|| (0..20).map(|n| format!("relay{n}")).chain(["a b".to_owned()]).collect()),
             canaries: Arc::default(),
             clock: Env::system().clock,
@@ -171,7 +186,7 @@ mod tests {
         assert_eq!(report.applied_index, world.store.local.applied_index());
         assert_eq!(report.store_id, world.store.local.point().store_id().map(|id| id.0));
         assert_eq!(report.round_trips.len(), 51, "one of 0, and those up to the bound");
-        assert_eq!(report.address, "[::1]:7001");
+        assert_eq!((report.address.as_str(), report.probed.len()), ("[::1]:7001", PROBED_MAX));
         assert_eq!(report.replication.as_ref().unwrap().upstream_path.last().unwrap().as_str(), "relay19");
         assert_eq!(reports.report().record_format, u32::from(FORMAT));
     }

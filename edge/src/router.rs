@@ -45,7 +45,7 @@ use self::hedge::Hedges;
 use self::latency::Latency;
 use self::metrics::{ATTEMPTS, Metrics, count};
 use self::owners::Owners;
-use self::pool::{AttemptLimit, Pool, Probed, Target, Verdict};
+use self::pool::{AttemptLimit, Contact, Pool, Probed, Target, Verdict};
 use self::relay::{Forward, Way, relayed};
 use self::retries::RetryBudget;
 use crate::limits::{
@@ -153,6 +153,13 @@ impl Router {
         let others = peers.data_centers.keys().filter(|name| **name != self.data_center && !shared.contains(*name));
         let measured = |name: &DataCenterId| Some((name.clone(), micros(self.latency.round_trip(name)?).max(1)));
         others.filter_map(measured).collect()
+    }
+
+    /// The machines that this node probes, in an order that differs from node to node.
+    pub fn contacts(&self) -> Vec<(MachineId, Contact)> {
+        let mut targets = self.pool.all();
+        targets.sort_by_cached_key(|target| self.pool.draw(&target.machine));
+        targets.iter().map(|target| (target.machine.clone(), target.contact())).collect()
     }
 
     /// Requests a signature from another machine, until `deadline` or the configured deadline.

@@ -16,6 +16,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 use crate::limits::BUDGET_MAX;
 
+/// Start of the alarm in an edge node's status with which its terminator is not ready.
+pub const ISOLATED: &str = "isolated: ";
+
 /// Configuration of `cinnabar-terminator`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]

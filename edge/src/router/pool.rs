@@ -113,6 +113,19 @@ impl Verdict {
     }
 }
 
+/// Conclusion from the probes of a machine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contact {
+    /// It answers, and signs for other machines.
+    Signs,
+    /// It answers, but signs for no other machine: its data is too old.
+    Refuses,
+    /// Its last probes failed.
+    Unreachable,
+    /// No conclusion yet.
+    Unknown,
+}
+
 /// Result of an attempt.
 pub struct Attempted {
     /// The answer.
@@ -148,6 +161,16 @@ impl Target {
     /// Is a connection open, so that the next request needs no handshake?
     pub fn is_connected(&self) -> bool {
         self.connection().open.load(Ordering::Relaxed)
+    }
+
+    /// The conclusion from its probes.
+    pub fn contact(&self) -> Contact {
+        match () {
+            () if !self.is_reachable() => Contact::Unreachable,
+            () if !self.signs.load(Ordering::Relaxed) => Contact::Refuses,
+            () if self.open_connections() > 0 => Contact::Signs,
+            () => Contact::Unknown,
+        }
     }
 
     fn is_reachable(&self) -> bool {

@@ -22,6 +22,7 @@ use super::local::check_user;
 use super::sign::SignService;
 use crate::distance::Distances;
 use crate::keyring::Keyring;
+use crate::readiness::Readiness;
 use crate::record_index::{CertRef, CertView, RecordIndex, Staleness};
 use crate::router::Router;
 use crate::signer::metrics::SignPath;
@@ -33,6 +34,7 @@ pub struct AgentService {
     pub catalog: Arc<Catalog>,
     pub keyring: Keyring,
     pub router: Arc<Router>,
+    pub readiness: Readiness,
     pub sign: Arc<SignService>,
     /// The simulated distances, if there are any.
     pub distances: Option<Arc<Distances>>,
@@ -166,6 +168,7 @@ impl Agent for AgentService {
         if refused > 0 {
             alarms.push(format!("{refused} records are refused: their names are not served"));
         }
+        alarms.extend(self.readiness.check().err());
         let fed_by = self.replica.path().last().cloned();
         Ok(Response::new(proto::StatusResponse {
             machine: self.record_index.me().to_string(),

@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use cinnabar_edge_api::client::{CALL_MAX, EdgeClient};
 use cinnabar_edge_api::proto::{StatusRequest, StatusResponse};
+use cinnabar_edge_api::terminator::ISOLATED;
 use cinnabar_runtime::ProcessError;
 use cinnabar_runtime::process::config;
 use tokio::sync::watch;
@@ -34,7 +35,10 @@ impl EdgeStatus {
             Some(status) if SERVES_NOTHING.contains(&status.health.as_str()) => {
                 Err(format!("the edge node is {}: {}", status.health, status.alarms.join("; ")))
             }
-            _ => Ok("the edge node answers".to_owned()),
+            status => match status.iter().flat_map(|status| &status.alarms).find(|alarm| alarm.starts_with(ISOLATED)) {
+                Some(alarm) => Err(format!("the edge node is {alarm}")),
+                None => Ok("the edge node answers".to_owned()),
+            },
         }
     }
 
