@@ -7,6 +7,7 @@ mod backup;
 mod connect;
 mod context;
 mod dev;
+mod doctor;
 mod edge;
 mod error;
 mod files;
@@ -25,7 +26,7 @@ mod sync;
 use cinnabar_runtime::memory;
 use clap::{Parser, Subcommand};
 
-use authority::{cert, client, console, inventory, policy, profiles, restrict, rotate, zone};
+use authority::{cert, client, console, inventory, login, policy, profiles, restrict, rotate, zone};
 use error::CliError;
 use report::Format;
 
@@ -97,6 +98,8 @@ enum Command {
         #[arg(long, value_name = "HOST:PORT", requires = "profiles")]
         authority: Option<String>,
     },
+    /// Check this host: clock, ports, addresses, owners and modes, certificates and disks. Prints the fixes.
+    Doctor(doctor::Doctor),
     /// Read and write records.
     Kv(Remote<kv::Command, connect::Connect>),
     /// Create, change, show and remove namespaces: quotas, writers, readers and guards.
@@ -142,6 +145,8 @@ enum Command {
     },
     /// Reload the authority's inventory and schema.
     Inventory(Remote<inventory::Inventory>),
+    /// Sign in at an OpenID provider, and save a short-lived certificate as the current context.
+    Login(login::Login),
     /// Save a system's addresses and credentials under a name, so that commands need no options.
     #[command(subcommand)]
     Context(context::Context),
@@ -177,6 +182,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
             at.filled(false).and_then(|at| namespace::run(command, &at, format))
         }
         Command::Rollout(Remote { at, command }) => at.filled(false).and_then(|at| rollout::run(command, &at, format)),
+        Command::Doctor(command) => doctor::run(&command, format),
         Command::Pki(command) => pki::run(command, format),
         Command::Policy(Remote { at, command }) => policy::run(command, &at, format),
         Command::Cert(Remote { at, command }) => cert::run(command, &at, format),
@@ -191,6 +197,7 @@ pub fn run(cli: Cli, format: Format) -> Result<(), CliError> {
         Command::Rotate(Remote { at, command }) => rotate::run(command, &at, format, is_csv),
         Command::Restrict { at, command } => restrict::run(command, &at, format),
         Command::Console { at, command } => console::run(command, at, format),
+        Command::Login(command) => login::run(&command, format),
         Command::Context(command) => context::run(command, format),
         Command::Sign(command) => sign::sign(&command, format),
         Command::Sync(options) => sync::run(options, format),

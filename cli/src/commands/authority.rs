@@ -8,6 +8,7 @@ pub mod console;
 mod csv;
 mod deploy;
 pub mod inventory;
+pub mod login;
 pub mod policy;
 mod prewrap;
 pub mod profiles;

@@ -76,6 +76,23 @@ pub fn home() -> Option<PathBuf> {
     variable(HOME_VARIABLE).or_else(|| Some(config()?.join("cinnabar")))
 }
 
+/// The directory of contexts, for a command that writes there.
+pub fn directory() -> Result<PathBuf, CliError> {
+    home().ok_or_else(|| CliError::Usage(format!("contexts need HOME or {HOME_VARIABLE}")))
+}
+
+/// The context of this name, if there is one.
+pub fn saved(name: &str) -> Result<Option<Fields>, CliError> {
+    Ok(Saved::load()?.contexts.remove(name))
+}
+
+/// Saves a context, and makes it the current one.
+pub fn switch_to(name: &str, fields: Fields) -> Result<(), CliError> {
+    let mut saved = Saved::load()?;
+    saved.add(name.to_owned(), fields, true);
+    saved.save()
+}
+
 /// Fields that the environment sets.
 pub fn environment() -> Fields {
     let set = |(field, variable): (&str, &str)| {
@@ -95,8 +112,7 @@ pub fn source(name: Option<&str>, deciding: &[&str]) -> Result<Fields, CliError>
 
 impl Saved {
     fn path() -> Result<PathBuf, CliError> {
-        let home = home().ok_or_else(|| CliError::Usage(format!("contexts need HOME or {HOME_VARIABLE}")))?;
-        Ok(home.join("contexts.json"))
+        Ok(directory()?.join("contexts.json"))
     }
 
     fn load() -> Result<Self, CliError> {

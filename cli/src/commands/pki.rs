@@ -7,7 +7,7 @@ use cinnabar_authority_api::DataCenterId;
 use cinnabar_runtime::id::data_center_name;
 use cinnabar_runtime::mtls::certificate_rejection;
 use cinnabar_runtime::mtls::renewal::{RenewalError, renew_at};
-use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, San, Validity};
+use cinnabar_runtime::pki::{CertificateAuthority, CertificateRequest, Lifetimes, San, Validity};
 use cinnabar_runtime::timestamp::rfc3339;
 use cinnabar_runtime::{ClusterId, Env, Identity, NodeName, Role, Tls, TlsFiles, file};
 use clap::Subcommand;
@@ -172,7 +172,8 @@ async fn renew(paths: &[PathBuf], issuer: Option<&Path>, at: &AuthorityArgs, for
         let certificate = match &renewer {
             Renewer::Ca(ca) => {
                 let request = CertificateRequest::from_bytes(&request).map_err(failed)?;
-                ca.renew(&request, tls.identity(), &old, env.clock.unix_ms(), &*env.rng).map_err(failed)?
+                let days = Lifetimes::default().days(tls.identity().role);
+                ca.renew(&request, tls.identity(), &old, days, env.clock.unix_ms(), &*env.rng).map_err(failed)?
             }
             Renewer::Authority(channel) => renew_at(channel.clone(), request, old).await.map_err(refused)?,
         };

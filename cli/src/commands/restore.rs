@@ -160,7 +160,7 @@ fn replicas_left(connect: &Connect, voters: &[String], store_id: &str) -> Result
 /// Revoked ones never follow, and are left out.
 fn machines_left(machines: &[Reply<MachineView>], store_id: &str) -> Vec<String> {
     let machines = machines.iter().map(|machine| &machine.body);
-    let enrolled = machines.filter(|machine| matches!(machine.state.as_str(), "live" | "draining"));
+    let enrolled = machines.filter(|machine| matches!(machine.state.as_str(), "live" | "unreachable" | "draining"));
     let left = enrolled.filter_map(|MachineView { id, report, .. }| match report {
         Some(report) if report.store_id == store_id => None,
         Some(report) => Some(format!("{id}: store {}", report.store_id)),

@@ -86,8 +86,8 @@ pub enum Schema {
 /// `cinnabar inventory ...`
 #[derive(Subcommand)]
 pub enum Inventory {
-    /// Reload inventory and schema. Where they differ from machines' keys, the changes are listed and must be
-    /// confirmed.
+    /// Reload inventory and schema at every authority. Where they differ from machines' keys, the changes are listed
+    /// and must be confirmed.
     Reload {
         /// Accept the files that an earlier reload listed: the code that it printed.
         #[arg(long, value_name = "WORD")]
@@ -256,8 +256,22 @@ fn effects(effects: &[Effect]) -> String {
 pub fn run_inventory(command: Inventory, at: &AuthorityArgs, format: Format) -> Result<(), CliError> {
     let Inventory::Reload { confirm, dry_run } = command;
     let call = Call::post("/v1/inventory:reload", &ReloadRequest { confirm, dry_run });
-    let Some(answer) = at.call(&call)? else { return Ok(()) };
-    show_as(format, &answer, reloaded)?;
+    if at.curl {
+        return at.call::<Reloaded>(&call).map(drop);
+    }
+    // Each authority reads its own files, so an error of one must not stop the others.
+    let (mut answers, mut failure) = (Vec::<Reply<Reloaded>>::new(), None);
+    for one in at.clone().filled()?.each() {
+        match one.answer(&call) {
+            Ok(answer) => answers.push(answer),
+            Err(error) => failure = failure.or(Some(error)),
+        }
+    }
+    let Some(answer) = answers.iter().find(|answer| !answer.body.taken).or(answers.first()) else {
+        return failure.map_or(Ok(()), Err);
+    };
+    show_as(format, answer, reloaded)?;
+    failure.map_or(Ok(()), Err)?;
     match &answer.body.confirm {
         Some(word) if !answer.body.taken && !dry_run => Err(CliError::Conflict(format!(
             "nothing was changed. To apply these files, run `cinnabar inventory reload --confirm {}`",

@@ -1,9 +1,11 @@
 //! Calling the authority: operators over mutual TLS with their certificate, customers over HTTPS with a token.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use cinnabar_runtime::env::KeepaliveNet;
 use cinnabar_runtime::http::{self, Client, HttpError, Limits, SetupError};
 use cinnabar_runtime::mtls::{REVOKED, certificate_rejection, server_rejection};
 use cinnabar_runtime::{Env, Role, Tls, TlsFiles};
@@ -28,6 +30,8 @@ use crate::commands::report::{Format, print_text};
 const ANSWER_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Longest that one call may take.
 const CALL_MAX: Duration = Duration::from_secs(60);
+/// Time after which a silent host counts as lost during a call.
+const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// Rows that one list may gather from its pages.
 const ROWS_MAX: usize = 1_000_000;
 /// Text in place of a secret in a printed call.
@@ -37,7 +41,8 @@ const REDACTED: &str = "REDACTED";
 #[derive(clap::Args, Debug, Clone, Default)]
 pub struct AuthorityArgs {
     // No `env` here: it would come before the context, and `context add` would store it.
-    /// Operators: the authority, host:port; needs --ca, --cert and --key. Also CINNABAR_AUTHORITY.
+    /// Operators: the authorities, host:port, separated by commas; needs --ca, --cert and --key. Also
+    /// CINNABAR_AUTHORITY.
     #[arg(long, global = true, value_name = "HOST:PORT")]
     authority: Option<String>,
     /// Customers: the authority, such as `https://keys.example`; needs --token-file. Also CINNABAR_URL.
@@ -205,8 +210,32 @@ impl AuthorityArgs {
         block_on(self.ask(call, CALL_MAX))
     }
 
-    /// The same, within this time.
+    /// The same, within this time. If an authority is sealed, or cannot answer a `GET`, the others are tried.
     pub async fn ask<T: DeserializeOwned>(&self, call: &Call<'_>, within: Duration) -> Result<Reply<T>, CliError> {
+        let first = self.ask_once(call, within).await;
+        let did_nothing = |answer: &Result<Reply<T>, CliError>| match answer {
+            Err(CliError::Refused(why)) => why.code() == "sealed" || (why.status == 503 && call.method == Method::GET),
+            _ => false,
+        };
+        if !did_nothing(&first) {
+            return first;
+        }
+        for other in self.each().iter().skip(1) {
+            let answer = other.ask_once(call, within).await;
+            if !did_nothing(&answer) && !matches!(answer, Err(CliError::Unreachable(_))) {
+                return answer;
+            }
+        }
+        first
+    }
+
+    /// The same caller at each single authority.
+    pub(super) fn each(&self) -> Vec<Self> {
+        let Some(all) = &self.authority else { return vec![self.clone()] };
+        all.split(',').map(|one| Self { authority: Some(one.trim().to_owned()), ..self.clone() }).collect()
+    }
+
+    async fn ask_once<T: DeserializeOwned>(&self, call: &Call<'_>, within: Duration) -> Result<Reply<T>, CliError> {
         let answered = tokio::time::timeout(within, self.send(call)).await;
         let silent = |_| CliError::Unreachable("the authority does not answer".to_owned());
         let (status, bytes) = answered.map_err(silent)??;
@@ -300,7 +329,7 @@ impl AuthorityArgs {
     async fn send_as_operator(&self, address: &str, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
         let env = Env::system();
         let tls = Tls::load_client(&self.operator_files()?, env.clock.clone()).map_err(CliError::tls)?;
-        let mut channel = tls.channel(address, &[Role::Authority], None, env.net.clone());
+        let mut channel = tls.channel(address, &[Role::Authority], None, Arc::new(KeepaliveNet(SILENCE_MAX)));
         let unreachable = |error: tonic::transport::Error| {
             let cause = std::error::Error::source(&error).map_or_else(|| error.to_string(), ToString::to_string);
             match certificate_rejection(&Status::from_error(Box::new(error))) {
@@ -315,7 +344,8 @@ impl AuthorityArgs {
     async fn send_as_customer(&self, url: &str, request: Request<Full<Bytes>>) -> Result<Response<Body>, CliError> {
         // The callers set the timeout, which covers the operators' transport too.
         let limits = Limits { timeout: Duration::MAX, response_bytes_max: ANSWER_BYTES_MAX };
-        let client = Client::https(url, self.ca.as_deref(), &[&rustls::version::TLS13], limits, Env::system().net);
+        let net = Arc::new(KeepaliveNet(SILENCE_MAX));
+        let client = Client::https(url, self.ca.as_deref(), &[&rustls::version::TLS13], limits, net);
         let client = client.map_err(|error| match error {
             SetupError::Url(_) => CliError::Usage(format!("--url {url}: write https://HOST or https://HOST:PORT")),
             SetupError::Ca { path, problem } => CliError::file(&path, problem),
@@ -342,7 +372,7 @@ impl AuthorityArgs {
         let origin = match (&self.authority, &self.url) {
             (Some(address), _) => {
                 line += &format!(" --cert {} --key {}", shown(&self.cert, "CERT"), shown(&self.key, "KEY"));
-                format!("https://{address}")
+                format!("https://{}", address.split(',').next().unwrap_or(address))
             }
             (None, url) => {
                 line += " -H 'Authorization: Bearer REDACTED'";

@@ -26,6 +26,8 @@ const CONFIG: &str = "/etc/cinnabar/edge.toml";
 const TERMINATOR_FILE: &str = "terminate.toml";
 /// Prefix of the terminator's keys in `--set`.
 const TERMINATOR: &str = "terminator.";
+/// Default `admin_listen` of the terminator; the edge node passes its pages on to scrapers.
+const TERMINATOR_ADMIN: &str = "127.0.0.1:7471";
 /// The user of the terminator's unit, which requests signatures from the edge node.
 const TERMINATOR_USER: &str = "cinnabar-terminate";
 /// Directories of the units below `deploy/systemd`.
@@ -98,10 +100,13 @@ impl NewMachine {
     fn edge(&self, answer: Option<&Enrolled>) -> Result<(EdgeConfig, String), CliError> {
         let mut keys = Keys::of(self.set.iter().filter(|(key, _)| !key.starts_with(TERMINATOR)).cloned());
         keys.add("replica.cluster", self.cluster.as_str());
-        let listen = keys.add("replica.listen", self.any(7600, None));
+        let listen = keys.add("replica.listen", "[::]:7600");
         self.advertise(&mut keys, "replica.advertise", &listen);
         let data = keys.add("replica.data_dir", DATA_DIR);
         keys.add("replica.admin_listen", "127.0.0.1:7602");
+        keys.add("replica.metrics_listen", "[::]:7603");
+        let chosen = self.set.iter().rev().find(|(key, _)| key.strip_prefix(TERMINATOR) == Some("admin_listen"));
+        keys.add("replica.terminator_admin", chosen.map_or(TERMINATOR_ADMIN, |(_, address)| address));
         let network = answer.and_then(|answer| answer.network.as_ref());
         let upstreams = network.map(|network| network.upstreams.join(",")).unwrap_or_default();
         let guess = |port| if answer.is_none() { format!("{}:{port}", self.host) } else { String::new() };
@@ -110,7 +115,7 @@ impl NewMachine {
             keys.add(&format!("replica.tls.{key}"), format!("{data}/{name}"));
         }
         let address = network.and_then(|network| network.address.as_deref());
-        let listen = keys.add("signer.listen", self.any(7601, address));
+        let listen = keys.add("signer.listen", "[::]:7601");
         match address {
             Some(address) => drop(keys.add("signer.advertise", address)),
             None => self.advertise(&mut keys, "signer.advertise", &listen),
@@ -142,17 +147,11 @@ impl NewMachine {
         let own =
             self.set.iter().filter_map(|(key, value)| Some((key.strip_prefix(TERMINATOR)?.to_owned(), value.clone())));
         let mut keys = Keys::of(own);
-        keys.add("listen", self.any(443, None));
+        keys.add("listen", "[::]:443");
         keys.add("edge_socket", edge.local.socket.display().to_string());
         keys.add("upstream", "127.0.0.1:8080");
-        keys.add("admin_listen", "127.0.0.1:7471");
+        keys.add("admin_listen", TERMINATOR_ADMIN);
         keys.read()
-    }
-
-    /// The wildcard address that includes this machine's own and the `advertised` one. `[::]` also accepts IPv4.
-    fn any(&self, port: u16, advertised: Option<&str>) -> String {
-        let is_ipv6 = self.own.is_ipv6() || advertised.is_some_and(|address| address.starts_with('['));
-        format!("{}:{port}", if is_ipv6 { "[::]" } else { "0.0.0.0" })
     }
 
     /// Adds the address at which others reach a port, if the listening address does not determine it.
@@ -299,6 +298,16 @@ mod tests {
         assert_eq!(conf.address(), "[2001:db8::7]:7601");
         assert!(conf.signer.listen.is_ipv6() && conf.replica.listen.is_ipv6());
         assert!(new.terminator(&conf).unwrap().1.contains("[::]:443"));
+    }
+
+    #[test]
+    fn an_ipv4_machine_listens_on_both_families_and_serves_its_terminators_metrics() {
+        let directory = tempfile::tempdir().unwrap();
+        let conf = new_machine(directory.path(), &["terminator.admin_listen=127.0.0.1:9"]).write(None).unwrap();
+        let replica = &conf.replica;
+        let listen = [replica.listen, conf.signer.listen, replica.metrics_listen.unwrap()].map(|at| at.to_string());
+        assert_eq!(listen, ["[::]:7600", "[::]:7601", "[::]:7603"]);
+        assert_eq!(replica.terminator_admin.unwrap().to_string(), "127.0.0.1:9");
     }
 
     #[test]
