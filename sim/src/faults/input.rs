@@ -111,21 +111,21 @@ impl Config {
         self.nodes() + self.liars
     }
 
-    /// The host of the authority, if there is one.
-    pub fn authority(&self) -> HostId {
-        self.clients_host() + 1
+    /// The hosts of the two authorities, if there are edge nodes.
+    pub fn authorities(&self) -> std::ops::Range<HostId> {
+        self.clients_host() + 1..self.clients_host() + 3
     }
 
-    /// The hosts of the authority and the edge nodes.
+    /// The hosts of the authorities and the edge nodes.
     pub fn services(&self) -> std::ops::Range<HostId> {
-        self.authority()..self.authority() + 1 + self.edges
+        self.authorities().start..self.authorities().end + self.edges
     }
 
     /// Names of all hosts, in their order.
     pub fn names(&self) -> Vec<String> {
         let named = |letter: &'static str, count: usize| (1..=count).map(move |n| format!("{letter}{n}"));
         let nodes = named("v", self.all_voters()).chain(named("r", self.relays)).chain(named("c", self.copies));
-        let authority = (self.edges > 0).then(|| "authority".to_owned());
+        let authority = named("a", if self.edges > 0 { self.authorities().len() } else { 0 });
         let store = nodes.chain(named("liar", self.liars)).chain(["clients".to_owned()]);
         store.chain(authority).chain(named("e", self.edges)).collect()
     }

@@ -1,6 +1,7 @@
-//! The authority and edge nodes of a history, on hosts next to the store's, started as their commands start them.
+//! The two authorities and the edge nodes of a history, on hosts next to the store's, started as their commands start
+//! them.
 //!
-//! Flow: [`Authority::new`] creates the authority's keys; [`Services::begin`] starts it and enrols a machine for each
+//! Flow: [`Authority::all`] creates the keys; [`Services::begin`] starts the authorities and enrols a machine for each
 //! edge node. Then customers, operators, services of the machines and thieves send the requests of [`steps`]
 //! ([`callers`]). [`Services::look`] returns the current state of all of them, [`Services::close`] collects the data
 //! that the invariants need at the end.
@@ -22,14 +23,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use anyhow::Context;
-use cinnabar_authority::audit::read_actions;
+use cinnabar_authority::audit::read_merged;
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
 use cinnabar_authority_api::{RecordKey, Verifier};
 use cinnabar_harness::random::Random;
 use tempfile::TempDir;
 
-use self::authority::{Authority, authority_address};
+use self::authority::Authority;
 use self::callers::Callers;
 use self::edge::Edge;
 use self::ledger::Stored;
@@ -52,14 +53,14 @@ const RESTART_MS: u64 = 500;
 pub struct Prepared {
     directory: TempDir,
     places: Arc<Topology>,
-    authority: Authority,
+    authorities: Vec<Authority>,
 }
 
 /// The authority, the edge nodes, and their callers.
 pub struct Services {
     _directory: TempDir,
     places: Arc<Topology>,
-    authority: Authority,
+    authorities: Vec<Authority>,
     edges: Vec<Edge>,
     callers: Callers,
     records: Records,
@@ -78,8 +79,13 @@ pub fn prepare(system: &System, config: &Config) -> anyhow::Result<Option<Prepar
     }
     let directory = tempfile::tempdir()?;
     let places = Arc::new(Topology::new(config.edges, &CLUSTER.parse()?)?);
-    let authority = Authority::new(system, config, directory.path(), &places.inventory)?;
-    Ok(Some(Prepared { directory, places, authority }))
+    let authorities = Authority::all(system, config, directory.path(), &places.inventory)?;
+    Ok(Some(Prepared { directory, places, authorities }))
+}
+
+/// The active generation of a process; 0 for none.
+fn active(follower: &Follower) -> u32 {
+    follower.generations.iter().find(|(_, state)| **state == State::Active).map_or(0, |(generation, _)| *generation)
 }
 
 impl Services {
@@ -88,23 +94,22 @@ impl Services {
     /// # Errors
     /// If a certificate or a directory cannot be made.
     pub fn new(system: &System, config: &Config, prepared: Prepared) -> anyhow::Result<Self> {
-        let Prepared { directory, places, authority } = prepared;
-        let hosts = config.authority() + 1..;
+        let Prepared { directory, places, authorities } = prepared;
+        let hosts = config.authorities().end..;
         let machines = hosts.zip(places.machines.iter().cloned());
         let edges = machines.map(|machine| Edge::new(system, config, machine, directory.path()));
         let edges = edges.collect::<anyhow::Result<_>>()?;
-        let address = authority_address(config.authority());
-        let callers = Callers::new(system, config, &address, places.clone())?;
-        let records = Records::new(Verifier::new(CLUSTER.parse()?, authority.record_key));
+        let callers = Callers::new(system, config, places.clone())?;
+        let records = Records::new(Verifier::new(CLUSTER.parse()?, authorities[0].record_key));
         let (loot, generations) = (Loot::new(system, CLUSTER.parse()?), BTreeMap::new());
-        Ok(Self { _directory: directory, places, authority, edges, callers, records, loot, generations })
+        Ok(Self { _directory: directory, places, authorities, edges, callers, records, loot, generations })
     }
 
     // === Life ===
 
     /// Starts the authority, and enrols the machines.
     pub fn begin(&mut self, system: &mut System) {
-        self.authority.start(system);
+        self.authorities.iter_mut().for_each(|authority| authority.start(system));
         let machines = self.edges.iter().map(|edge| (edge.machine.clone(), edge.papers.clone()));
         self.callers.enrol(system, machines.collect());
     }
@@ -118,7 +123,17 @@ impl Services {
 
     /// Does this host run the authority or an edge node?
     pub fn has(&self, host: HostId) -> bool {
-        self.authority.process.host == host || self.edge_at(host).is_some()
+        self.authority_at(host).or(self.edge_at(host)).is_some()
+    }
+
+    fn authority_at(&self, host: HostId) -> Option<usize> {
+        self.authorities.iter().position(|authority| authority.process.host == host)
+    }
+
+    /// The authority that leads, or else the first one.
+    fn leader(&self) -> &Authority {
+        let leads = |authority: &&Authority| authority.process.running().is_some_and(|app| app.peers.is_leader());
+        self.authorities.iter().find(leads).unwrap_or(&self.authorities[0])
     }
 
     fn edge_at(&self, host: HostId) -> Option<usize> {
@@ -133,16 +148,15 @@ impl Services {
                 system.hosts.on(host, || edge.client = None);
                 edge.process.crash(system, how, down_ms)
             }
-            None => self.authority.process.crash(system, how, down_ms),
+            None => self.authority_at(host).is_some_and(|at| self.authorities[at].process.crash(system, how, down_ms)),
         }
     }
 
     /// Starts the processes that are due.
     pub fn restart_due(&mut self, system: &mut System) {
         let now_ms = system.now_ms();
-        if self.authority.process.is_due(now_ms) {
-            self.authority.start(system);
-        }
+        let due = self.authorities.iter_mut().filter(|authority| authority.process.is_due(now_ms));
+        due.for_each(|authority| authority.start(system));
         let due = self.edges.iter_mut().filter(|edge| edge.process.is_due(now_ms));
         due.for_each(|edge| edge.start(system));
     }
@@ -150,7 +164,7 @@ impl Services {
     /// Starts every process that is down.
     pub fn restart_all(&mut self, system: &mut System) {
         let now_ms = system.now_ms();
-        self.authority.process.hurry(now_ms);
+        self.authorities.iter_mut().for_each(|authority| authority.process.hurry(now_ms));
         self.edges.iter_mut().for_each(|edge| edge.process.hurry(now_ms));
         self.restart_due(system);
     }
@@ -160,7 +174,7 @@ impl Services {
     pub fn ended(&mut self, system: &mut System, exits: Vec<(HostId, i32)>) -> Vec<(HostId, String)> {
         let mut ended: Vec<(HostId, String)> =
             exits.into_iter().map(|(host, code)| (host, format!("exit code {code}"))).collect();
-        ended.extend(self.authority.process.ended().map(|why| (self.authority.process.host, why)));
+        ended.extend(self.authorities.iter().filter_map(|one| Some((one.process.host, one.process.ended()?))));
         let edges = self.edges.iter().filter_map(|edge| Some((edge.process.host, edge.process.ended()?)));
         ended.extend(edges);
         let mut seen = BTreeSet::new();
@@ -174,7 +188,8 @@ impl Services {
 
     /// The name of a host.
     pub fn name(&self, host: HostId) -> &str {
-        self.edge_at(host).map_or("authority", |edge| self.edges[edge].machine.as_str())
+        let authority = self.authority_at(host).map_or("", |at| &self.authorities[at].process.name);
+        self.edge_at(host).map_or(authority, |edge| self.edges[edge].machine.as_str())
     }
 
     // === What happens ===
@@ -197,7 +212,7 @@ impl Services {
                 Some((key, old)) if !self.callers.is_attacked() => self.callers.put_back(system, key, old),
                 _ => return false,
             },
-            Action::EndAt { ref point } => return system.hosts.end_at(self.authority.process.host, point),
+            Action::EndAt { ref point } => return system.hosts.end_at(self.leader().process.host, point),
             Action::CutOff { .. } => return false,
         }
         true
@@ -225,20 +240,23 @@ impl Services {
                 local.into_iter().for_each(|local| self.records.read(&local, system.hosts.env(host).clock.clone()));
             });
         }
-        let authority = self.authority.process.running().map(|app| {
+        let follower = |Authority { process, .. }: &Authority| {
+            let app = process.running()?;
             let record_index = app.publisher.record_index().read();
             let generations = record_index.systems().values().map(|system| (system.generation.get(), system.state));
-            let (name, life) = (self.authority.process.name.clone(), self.authority.process.lives);
-            Follower { name, life, generations: generations.collect(), opened: Vec::new() }
-        });
-        if let Some(authority) = authority.as_ref().filter(|authority| authority.generations != self.generations) {
+            let (name, life) = (process.name.clone(), process.lives);
+            Some(Follower { name, life, generations: generations.collect(), opened: Vec::new() })
+        };
+        let authorities: Vec<Follower> = self.authorities.iter().filter_map(follower).collect();
+        // Both accept uploads, so the one that lags behind decides which generation a customer may count on.
+        let slowest = authorities.iter().filter(|one| !one.generations.is_empty()).min_by_key(|one| active(one));
+        if let Some(authority) = slowest.filter(|authority| authority.generations != self.generations) {
             self.generations.clone_from(&authority.generations);
             system.trace.note(format_args!("generations: {:?}", self.generations));
-            let active = self.generations.iter().find(|(_, state)| **state == State::Active);
-            self.callers.ledger().generation = active.map_or(0, |(generation, _)| *generation);
+            self.callers.ledger().generation = active(authority);
         }
         let edges = self.edges.iter().filter_map(|edge| self.look_at(edge));
-        Moment { followers: authority.into_iter().chain(edges).collect(), names: self.records.names() }
+        Moment { followers: authorities.into_iter().chain(edges).collect(), names: self.records.names() }
     }
 
     fn look_at(&self, edge: &Edge) -> Option<Follower> {
@@ -311,7 +329,8 @@ impl Services {
     /// If the audit log is inconsistent, or the authority does not run.
     pub fn close(&mut self, random: &mut Random) -> anyhow::Result<Closing> {
         let mut actions = Vec::new();
-        read_actions(&self.authority.audit_file(), |line| {
+        let logs: Vec<_> = self.authorities.iter().map(Authority::audit_file).collect();
+        read_merged(&logs, |_, line| {
             actions.push(AuditEntry { action: line.action, subject: line.subject, details: line.details });
         })?;
         let keys = |edge: &Edge| edge.process.running().map(|running| running.keys.newest());
@@ -319,7 +338,7 @@ impl Services {
         let machines: Vec<_> = machines.collect();
         let ledger = self.callers.ledger();
         let attacks = attack::attack(&self.records, &self.places, &machines, random);
-        let app = self.authority.process.running().context("the authority does not run")?;
+        let app = self.leader().process.running().context("the authority does not run")?;
         let theft = self.loot.open(&ledger, &self.places, &app.publisher.record_index().read(), random);
         Ok(Closing {
             signed: ledger.signed.clone(),

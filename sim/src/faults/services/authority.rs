@@ -1,4 +1,4 @@
-//! The authority as a host: its directory, its configuration, its two processes, and the operator who unseals its keys.
+//! An authority as a host: its directory, its configuration, its two processes, and the operator who unseals its keys.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,6 +9,7 @@ use cinnabar_abe::seal::{OperatorSecretKey, PassphraseCost, Recipient};
 use cinnabar_abe::signature::RecordVerifyingKey;
 use cinnabar_authority::app::{App, Build};
 use cinnabar_authority::audit::AUDIT_FILE;
+use cinnabar_authority::bootstrap::copy_keys;
 use cinnabar_authority::config::{AuditConfig, AuthorityConfig, IssuerSocket};
 use cinnabar_authority::process::serve;
 use cinnabar_authority_api::records::{FORMAT, Mode};
@@ -30,6 +31,7 @@ use crate::faults::system::{System, address};
 
 /// Port for machines and operators.
 const PORT: u16 = 7_100;
+const INVENTORY: &str = "inventory.toml";
 /// Encrypts the record-signing key and the CA's key.
 const PASSPHRASE: &[u8] = b"a simulated passphrase";
 /// Validity of the CA, in days.
@@ -57,13 +59,13 @@ pub fn authority_address(host: HostId) -> String {
 }
 
 impl Authority {
-    /// Creates its keys in a new directory. From then on, all processes trust its CA.
+    /// Creates all authorities, with the same keys, in a new directory. From then on, all processes trust their CA.
     ///
     /// # Errors
-    /// If they cannot be made or written.
-    pub fn new(system: &System, config: &Config, directory: &Path, inventory: &str) -> anyhow::Result<Self> {
-        let host = config.authority();
-        let (env, cluster, data_dir) = (system.hosts.env(host), CLUSTER.parse()?, directory.join("authority"));
+    /// If the keys cannot be made or written.
+    pub fn all(system: &System, config: &Config, directory: &Path, inventory: &str) -> anyhow::Result<Vec<Self>> {
+        let (env, cluster) = (system.hosts.env(config.authorities().start), CLUSTER.parse()?);
+        let data_dir = directory.join("keys");
         let operator = OperatorSecretKey::generate(&mut generator(&*env.rng)?);
         let passphrase = SecretBytes::new(PASSPHRASE.to_vec());
         // The lowest accepted cost: every start of the authority pays it.
@@ -79,32 +81,49 @@ impl Authority {
         };
         let fresh = KeyStorage::init(&data_dir, &new, &*env.rng, env.clock.clone())?;
         system.certificates.trust(fresh.ca.certificate_pem())?;
-        let inventory_file = directory.join("inventory.toml");
-        std::fs::write(&inventory_file, inventory)?;
+        std::fs::write(directory.join(INVENTORY), inventory)?;
+        let operator = std::str::from_utf8(operator.to_text().expose())?.to_owned();
+        let of = |host| Self::new(system, config, host, directory, (operator.clone(), fresh.records.verifying_key()));
+        config.authorities().map(of).collect()
+    }
+
+    fn new(
+        system: &System,
+        config: &Config,
+        host: HostId,
+        directory: &Path,
+        (operator, record_key): (String, RecordVerifyingKey),
+    ) -> anyhow::Result<Self> {
+        let name = config.names().swap_remove(host);
+        let data_dir = directory.join(&name);
+        copy_keys(&directory.join("keys"), &data_dir)?;
         let issuer = IssuerConfig {
             data_dir: directories::issuer(&data_dir),
-            socket: directory.join("issuer.sock"),
+            socket: data_dir.join("issuer.sock"),
             users: Vec::new(),
             approvals: 0,
             unseal_hours: Default::default(),
             admin_listen: None,
             limits: Default::default(),
+            lifetimes: Default::default(),
+            oidc: None,
             unattended: Default::default(),
             log: LogConfig::default(),
         };
         let conf = AuthorityConfig {
-            cluster,
+            cluster: CLUSTER.parse()?,
             data_dir: directories::serve(&data_dir),
             issuer: IssuerSocket { socket: issuer.socket.clone(), user: None },
             voters: (0..config.all_voters()).map(address).collect(),
             listen: ([0, 0, 0, 0], PORT).into(),
-            advertise: None,
+            advertise: Some(authority_address(host)),
+            peers: config.authorities().filter(|other| *other != host).map(authority_address).collect(),
             handshakes_per_source: AcceptorLimits::default().handshakes_per_source_max,
             customers: None,
             admin_listen: None,
             metrics_listen: None,
-            tls: system.certificates.issue(Role::Authority, "authority")?,
-            inventory: inventory_file,
+            tls: system.certificates.issue(Role::Authority, &name)?,
+            inventory: directory.join(INVENTORY),
             schema: None,
             canaries: false,
             policy_key_max_age: cinnabar_runtime::config::DurationMs(
@@ -121,9 +140,7 @@ impl Authority {
             },
             log: LogConfig::default(),
         };
-        let operator = std::str::from_utf8(operator.to_text().expose())?.to_owned();
-        let record_key = fresh.records.verifying_key();
-        Ok(Self { process: Process::new(host, "authority"), record_key, conf, issuer, operator })
+        Ok(Self { process: Process::new(host, name), record_key, conf, issuer, operator })
     }
 
     /// Its audit log.
@@ -133,7 +150,7 @@ impl Authority {
 
     /// Starts its processes, and unseals the system secret keys as an operator does.
     pub fn start(&mut self, system: &mut System) {
-        system.trace.note(format_args!("authority starts"));
+        system.trace.note(format_args!("{} starts", self.process.name));
         let (host, window) = (self.process.host, self.process.begin());
         let (env, conf, shown) = (system.hosts.env(host).clone(), self.conf.clone(), window.clone());
         let issuer = self.issuer.clone();

@@ -20,6 +20,7 @@ use rcgen::{CertificateParams, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED2
 use rustls::pki_types::alg_id;
 use serde_json::{Value, json};
 
+use super::authority::authority_address;
 use super::edge::{Edge, MachineFiles, signer_address};
 use super::ledger::{CustomerKey, Ledger, Signed, Stored};
 use super::places::{POLICIES, Topology, ZONE, hostname};
@@ -68,7 +69,7 @@ impl Callers {
     ///
     /// # Errors
     /// If a certificate cannot be made.
-    pub fn new(system: &System, config: &Config, authority: &str, places: Arc<Topology>) -> anyhow::Result<Self> {
+    pub fn new(system: &System, config: &Config, places: Arc<Topology>) -> anyhow::Result<Self> {
         let host = config.clients_host();
         let env = system.hosts.env(host).clone();
         let operator = system.certificates.tls(Role::Operator, "olga", env.clock.clone())?;
@@ -77,8 +78,11 @@ impl Callers {
             Target::Tcp { addresses: (0..config.voters).map(address).collect(), tls: intruder, roles: VOTER_ROLES };
         // A channel belongs to the runtime in which it is created.
         let (rest, store) = system.hosts.on(host, || {
-            let channel = operator.channel(authority, &[Role::Authority], None, env.net.clone());
-            (Rest(channel), Client::new(ClientConfig { target, env: env.clone(), deadline: STORE }))
+            // As behind one name with both addresses, which resolvers return in turns.
+            let [one, other] = [config.authorities().start, config.authorities().end - 1].map(authority_address);
+            let orders = [format!("{one},{other}"), format!("{other},{one}")];
+            let channels = orders.map(|all| operator.channel(&all, &[Role::Authority], None, env.net.clone()));
+            (Rest::new(channels.into()), Client::new(ClientConfig { target, env: env.clone(), deadline: STORE }))
         });
         let mut params = CertificateParams::new(Vec::new())?;
         params.distinguished_name.push(rcgen::DnType::CommonName, "customers");

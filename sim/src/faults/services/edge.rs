@@ -123,7 +123,8 @@ impl Edge {
             },
             keyless: Default::default(),
             machine: MachineConfig { trust: None, sealing_key: Some(file("sealing")), insecure_machine_key: false },
-            authority: AuthorityConfig { address: authority_address(config.authority()) },
+            // It learns the other one.
+            authority: AuthorityConfig { address: authority_address(config.authorities().start + host % 2) },
             staleness: StalenessConfig::default(),
             router: RouterConfig::default(),
         };

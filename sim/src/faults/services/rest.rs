@@ -1,5 +1,7 @@
 //! The authority's HTTP interface, as an operator's programs call it: JSON over mutual TLS.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -28,11 +30,19 @@ pub enum Answer {
     Unknown,
 }
 
-/// A client of the authority. Clones share the connection.
+/// A client that sends each request over the next one of its channels. Clones share the connections.
 #[derive(Clone)]
-pub struct Rest(pub Channel);
+pub struct Rest {
+    channels: Vec<Channel>,
+    sent: Arc<AtomicUsize>,
+}
 
 impl Rest {
+    /// Uses these channels in turns.
+    pub fn new(channels: Vec<Channel>) -> Self {
+        Self { channels, sent: Arc::default() }
+    }
+
     /// Sends a request; without a body it is a GET.
     pub async fn call(&self, path: &str, body: Option<(Method, Value)>) -> Answer {
         let answered = tokio::time::timeout(CALL_MAX, self.exchange(path, body)).await;
@@ -46,7 +56,7 @@ impl Rest {
         };
         let request = Request::builder().method(method).uri(format!("{ORIGIN}{path}"));
         let request = request.header("content-type", "application/json").body(Body::new(Full::new(bytes))).ok()?;
-        let mut channel = self.0.clone();
+        let mut channel = self.channels[self.sent.fetch_add(1, Ordering::Relaxed) % self.channels.len()].clone();
         let answer = channel.ready().await.ok()?.call(request).await.ok()?;
         let status = answer.status();
         let bytes = answer.into_body().collect().await.ok()?.to_bytes();

@@ -141,7 +141,7 @@ impl Steps<'_> {
         if self.random.chance(300) {
             // One machine is cut off for a whole rotation.
             let edge = self.random.below(self.config.edges);
-            let host = self.config.authority() + 1 + edge;
+            let host = self.config.authorities().end + edge;
             self.put(first_ms + 1, Action::CutOff { host, ms: 25_000 });
             self.put(first_ms + 2_000, Action::Exclude { edge });
         }
@@ -162,7 +162,7 @@ impl Steps<'_> {
     }
 
     fn harm(&mut self) {
-        let authority = self.config.authority();
+        let authorities = self.config.authorities();
         for _ in 0..2 + self.random.below(3) {
             let (at_ms, ms) = (self.at(), 100 + self.random.bits() % 3_000);
             let place = if self.random.chance(500) { "before" } else { "after" };
@@ -171,15 +171,18 @@ impl Steps<'_> {
                 // Early, because the authority passes most of these points only once, during the first rotation.
                 self.put(at_ms / 4, Action::EndAt { point });
             } else {
-                self.steps.push(Step { at_ms, action: Any::Kill { host: authority, ms } });
+                // Some are off for longer than the lease lasts.
+                let ms = if self.random.chance(400) { 10_000 + 4 * ms } else { ms };
+                let host = authorities.start + self.random.below(authorities.len());
+                self.steps.push(Step { at_ms, action: Any::Kill { host, ms } });
             }
         }
         for _ in 0..4 + self.random.below(5) {
             let (at_ms, ms) = (self.at(), 100 + self.random.bits() % 6_000);
-            let host = authority + self.random.below(1 + self.config.edges);
+            let host = authorities.start + self.random.below(self.config.services().len());
             let action = match self.random.below(9) {
                 0 | 1 => Any::Service(Action::CutOff { host, ms }),
-                2 if host != authority => Any::PowerCut { host, ms },
+                2 if !authorities.contains(&host) => Any::PowerCut { host, ms },
                 2 | 3 => Any::Kill { host, ms },
                 4 => Any::Stop { host, ms },
                 5 => Any::Delay { host, extra_ms: 50 + self.random.bits() % 400, ms },
