@@ -216,6 +216,20 @@ tests:
               summary: The cluster's CA ends in 10d 0h 0m 0s.
               action: "Replace it while everything runs: `cinnabar rotate ca start`."
 
+  - name: one machine restarts, then peers cannot reach two
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_authority_machines_unreachable{instance="a"}', values: "1x3 0x3 2x20" }
+    alert_rule_test:
+      - { alertname: CinnabarMachineUnreachable, eval_time: 3m, exp_alerts: [] }
+      - alertname: CinnabarMachineUnreachable
+        eval_time: 20m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: Peers cannot reach 2 machines, which count as holders of no key.
+              action: "`cinnabar machine list` names them. Check their addresses, `signer.listen` and firewalls."
+
   - name: one namespace is near its quota, another was removed
     interval: 1m
     input_series:
@@ -268,3 +282,27 @@ tests:
             exp_annotations:
               summary: A TLS server does not serve 2 certificates as uploaded.
               action: "`journalctl -u cinnabar-sync` names them, with the reasons."
+
+  - name: one authority makes backups for four hours, then it is gone
+    interval: 1m
+    input_series:
+      - { series: 'cinnabar_authority_backup_timestamp_seconds{instance="a"}', values: "0+60x240 stale" }
+      - { series: 'cinnabar_authority_backup_timestamp_seconds{instance="b"}', values: "0x400" }
+      - { series: 'cinnabar_authority_peers_failing{instance="b"}', values: "0x240 1x160" }
+    alert_rule_test:
+      - { alertname: CinnabarStandbyFailing, eval_time: 245m, exp_alerts: [] }
+      - alertname: CinnabarStandbyFailing
+        eval_time: 260m
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: b }
+            exp_annotations:
+              summary: b cannot count on another authority, and may be unable to start a rotation.
+              action: "`cinnabar status` names it. Start it, or replace it with `cinnabar-authority apply`."
+      - { alertname: CinnabarBackupOld, eval_time: 330m, exp_alerts: [] }
+      - alertname: CinnabarBackupOld
+        eval_time: 370m
+        exp_alerts:
+          - exp_labels: { severity: ticket }
+            exp_annotations:
+              summary: No authority has made a backup for hours.
+              action: Run `systemctl start cinnabar-backup` on an authority's host, and read its log.

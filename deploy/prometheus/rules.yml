@@ -169,6 +169,23 @@ groups:
           summary: The authority signs no more that the records are complete.
           action: Start it or unseal it. Edge nodes serve on; uploads and new machines wait.
 
+      - alert: CinnabarStandbyFailing
+        expr: cinnabar_authority_peers_failing > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} cannot count on another authority, and may be unable to start a rotation."
+          action: "`cinnabar status` names it. Start it, or replace it with `cinnabar-authority apply`."
+
+      - alert: CinnabarBackupOld
+        # One host's backup is enough. A new system has none for its first hour.
+        expr: time() - max(cinnabar_authority_backup_timestamp_seconds) > 3 * 3600
+        for: 2h
+        labels: { severity: ticket }
+        annotations:
+          summary: No authority has made a backup for hours.
+          action: Run `systemctl start cinnabar-backup` on an authority's host, and read its log.
+
       - alert: CinnabarSystemKeysSealed
         # Sealed is the safe state: only while work waits.
         expr: >
@@ -197,6 +214,14 @@ groups:
         annotations:
           summary: "{{ $value }} policies in use are satisfied by no live machine: their sites are dark."
           action: "`cinnabar status` names them."
+
+      - alert: CinnabarMachineUnreachable
+        expr: max(cinnabar_authority_machines_unreachable) > 0
+        for: 10m
+        labels: { severity: ticket }
+        annotations:
+          summary: "Peers cannot reach {{ $value }} machines, which count as holders of no key."
+          action: "`cinnabar machine list` names them. Check their addresses, `signer.listen` and firewalls."
 
       - alert: CinnabarRevocationNotRotated
         expr: max(cinnabar_authority_machines_unrotated) > 0
