@@ -101,10 +101,26 @@ packages: nginx-module ## Debian packages, in target/packages; BIN=FILE as for d
 	@$(if $(BIN),,$(CARGO) build --release --locked $(SHIPPED) --package cinnabar-provider)
 	@scripts/packages $(or $(BIN),target/release/cinnabar) target/packages
 
-test-packages: nginx-module ## install, run, upgrade and remove the packages in a chroot (needs root); BIN=FILE as for demo
+.PHONY: release test-release
+release: ## packages, a container image, an SBOM and checksums of this commit, in target/dist; BIN=FILE as for demo
+	@scripts/release --check
+	@$(MAKE) --no-print-directory nginx-module
+	@$(if $(BIN),,$(CARGO) build --release --locked $(SHIPPED) --package cinnabar-provider)
+	@scripts/release $(or $(BIN),target/release/cinnabar) target/dist
+
+test-release: nginx-module ## make a release twice, run its image and validate its SBOM (needs root); BIN=FILE as for demo
 	@$(if $(BIN),,$(BUILD) --lib)
-	@scripts/setup test-packages
-	@scripts/test-packages $(or $(BIN),target/debug/cinnabar)
+	@scripts/setup test-release
+	@tests/release $(or $(BIN),target/debug/cinnabar)
+
+test-packages: DRILLS := packages
+test-packages: test-hosts ## install, run, upgrade and remove the packages in a container (needs root); BIN=FILE as for demo
+
+.PHONY: test-hosts
+test-hosts: nginx-module ## drills on hosts with systemd (needs root); SHORT=1, DRILLS="failover day-8"; BIN=FILE as for demo
+	@$(if $(BIN),,$(BUILD) --lib)
+	@scripts/setup hosts
+	@python3 -B tests/hosts $(or $(BIN),target/debug/cinnabar) $(DRILLS) $(if $(SHORT),--short)
 
 test-docs: ## run the shell lines of the pages and the expressions of the dashboards; BIN=FILE as for demo
 	@$(if $(BIN),,$(BUILD))

@@ -16,11 +16,11 @@ ROOT = Path(__file__).resolve().parents[2]
 
 # Lines that are not run: a pattern for the start of "PAGE PROMPT COMMAND", and the reason.
 NOT_RUN = [
-    (r"docs/disaster-recovery.md ", "tests/system/disaster_recovery.rs runs it"),
+    (r"docs/(production|disaster-recovery|upgrading).md \$ ", "`make test-hosts` runs it"),
     (r"docs/edge.md \$ (.*legacy|cinnabar client )", "tests/system/edge/keyless_listener.rs runs it"),
     (r"docs/servers.md \$ cinnabar sync ", "tests/servers/test_printed.py runs it"),
+    (r"docs/credentials.md \$ cinnabar login ", "needs an OpenID provider; tests/system/authority/login.rs runs it"),
     (r"docs/sign-in.md \$ cinnabar console", "tests/system/authority/console.rs runs it"),
-    (r"docs/production.md \$ .* bootstrap plan.toml", "needs a terminal; tests/system/production.rs runs it"),
     (r"docs/credentials.md \$ cinnabar rotate ca start --stolen$", "docs/rotation.md runs the same line"),
     (r"docs/simulation.md \$ .* --with-authority", "takes minutes; `make sim` runs it"),
     (r"docs/simulation.md \$ .* --input", "needs the file of a failure"),

@@ -14,6 +14,7 @@ mod pods;
 mod policies;
 mod prewrapped;
 mod prometheus;
+mod reachability;
 mod record_key;
 mod renewals;
 mod rolling;

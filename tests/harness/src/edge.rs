@@ -426,11 +426,12 @@ impl Edge {
         }
     }
 
-    /// Waits until both processes are ready.
+    /// Waits until both processes are ready, or only lack the signatures of other machines.
     pub fn await_ready(&self) {
         for (role, at) in [("edge", self.admin), ("terminator", self.terminator_admin)] {
             eventually(READY_MAX, &format!("{role} of {} is ready", self.id), || {
-                http::get(at, "/readyz").ok().filter(|answer| answer.status == 200)
+                let is_fine = |line: &str| !line.starts_with("[-]") || line.contains("isolated: ");
+                http::get(at, "/readyz?verbose").ok().filter(|answer| answer.body.lines().all(is_fine))
             });
         }
     }

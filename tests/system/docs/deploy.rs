@@ -49,14 +49,15 @@ fn systemd_understands_every_unit() {
     for (path, text) in
         files().into_iter().filter(|(path, _)| path.extension().is_some_and(|ending| ending == "service"))
     {
-        assert!(["Type=notify\n", "WatchdogSec=", "LimitCORE=0\n"].iter().all(|line| text.contains(line)));
+        let is_watched = ["Type=notify\n", "WatchdogSec="].iter().all(|line| text.contains(line));
+        assert!(text.contains("LimitCORE=0\n") && (is_watched || text.contains("Type=oneshot\n")));
         let unit = directory.path().join(path.file_name().unwrap());
         // The check of a unit fails if its program is not installed.
         let text = text.replace("=/usr/bin/cinnabar", "=/bin/true cinnabar");
         fs::write(&unit, text).unwrap();
         units.push(unit);
     }
-    assert_eq!(units.len(), 7);
+    assert_eq!(units.len(), 8);
     match Command::new("systemd-analyze").arg("verify").args(&units).output() {
         Ok(verified) => {
             let output = String::from_utf8_lossy(&verified.stderr).into_owned();

@@ -21,7 +21,7 @@ const MEND: &str = "cinnabar edge enrol --again";
 const HOUR_S: u64 = 3600;
 
 /// Replaces a machine's certificate by one for the same key that expired this many hours ago.
-fn expire(fixture: &EdgeFixture, edge: &Edge, hours: u64) {
+pub fn expire(fixture: &EdgeFixture, edge: &Edge, hours: u64) {
     let (env, cluster) = (Env::system(), CLUSTER.parse().unwrap());
     let sealing = Sealing::load(&fixture.sealing_key(edge.id)).unwrap();
     let key = TlsKey::open(&edge.dir.join("machine.key"), &sealing, &cluster).unwrap();

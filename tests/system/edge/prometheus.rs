@@ -143,7 +143,8 @@ fn documented(credentials: &Credentials, system: &str) -> String {
         text = text.replace(&format!("/etc/prometheus/cinnabar/{file}"), &shown(ours));
     }
     for (host, kind) in [("voter1", "voter"), ("relay1", "replica"), ("fra-1", "edge"), ("authority", "authority")] {
-        text = text.replace(&format!("{host}.example.net:7412"), &format!("{system}:{}", port(kind)));
+        let usual = if kind == "edge" { 7603 } else { 7412 };
+        text = text.replace(&format!("{host}.example.net:{usual}"), &format!("{system}:{}", port(kind)));
     }
     assert!(!text.contains("example.net") && !text.contains("/etc/"), "{text}");
     text
