@@ -1,6 +1,6 @@
 //! Machines that their peers cannot reach, from the peers' reports of their probes.
 //!
-//! Flow: the watch calls [`unreachable`] and stores the result in the record index; previews, alarms and the list of
+//! Flow: the watch calls [`unreachable()`] and stores the result in the record index; previews, alarms and the list of
 //! machines read it there.
 //! Invariant: one machine alone, lying or cut off, makes no other machine unreachable. Each data center has one vote,
 //! so a large one that is cut off does not outvote the others.

@@ -1,7 +1,7 @@
 //! The lease in the store whose holder is the leader of the authorities.
 //!
-//! Flow: the leader writes the lease again every [`RENEW_AFTER`]. Another authority takes it when it has seen no write
-//! for [`EXPIRED_AFTER`], or at once if it has more system secret keys open: a rotation needs them. Each write is a
+//! Flow: the leader writes the lease again every `RENEW_AFTER`. Another authority takes it when it has seen no write
+//! for `EXPIRED_AFTER`, or at once if it has more system secret keys open: a rotation needs them. Each write is a
 //! compare-and-swap, and each process measures only with its own clock.
 //! Invariant: the lease avoids duplicate work; safety does not depend on it. A takeover may overlap by a second, and
 //! every write of a leader is conditional on the records that it has read. Layout: `docs/formats.md#lease`.
