@@ -87,11 +87,11 @@ def inside(options):
             rig.check(not left, f"no drill runs these blocks of commands: {left}")
     except Exception as error:
         print(f"FAILED: {error}" if isinstance(error, rig.Failure) else traceback.format_exc())
-        for host in system.hosts.values():
-            (LOGS / f"{host.name}.log").write_text(host.journal())
         print(f"the commands and the hosts' journals are in {LOGS}", flush=True)
         return 1
     finally:
+        for host in system.hosts.values():
+            (LOGS / f"{host.name}.log").write_text(host.journal())
         print(f"\n{'drill':16} seconds  result")
         for name, seconds, result in [*rows, ("total", time.monotonic() - began, "")]:
             print(f"{name:16} {seconds:7.0f}  {result}".rstrip(), flush=True)

@@ -14,7 +14,6 @@ use cinnabar_kv_api::proto::kv_client::KvClient;
 use cinnabar_kv_api::{VOTER_ROLES, revocations};
 pub use cinnabar_runtime::cli::ConfigArgs as Process;
 use cinnabar_runtime::cli::seconds;
-use cinnabar_runtime::env::KeepaliveNet;
 use cinnabar_runtime::timestamp::rfc3339;
 use cinnabar_runtime::{Env, ProcessError, Revocation, Role, Shutdown, Tls};
 use clap::Subcommand;
@@ -29,9 +28,6 @@ use super::error::CliError;
 use super::report::{Format, print, print_text};
 use super::restore;
 use super::status;
-
-/// Time after which a silent host counts as lost, so that a write that was forwarded to it goes to the next leader.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
 
 /// `cinnabar cluster ...`
 #[derive(Subcommand)]
@@ -118,8 +114,7 @@ pub fn voter(process: &Process) -> Result<(), CliError> {
     let conf: VoterConfig = process.load()?;
     let (authorities, data_dir) = (conf.renew_from.clone(), conf.data_dir.clone());
     let begin = |node: &Arc<Node>| follow_ca(&node.tls, authorities, &data_dir, &node.shutdown);
-    let env = Env { net: Arc::new(KeepaliveNet(SILENCE_MAX)), ..Env::system() };
-    block_on(async { process::run_voter(env, conf, VERSION, begin).await.map_err(CliError::from) })
+    block_on(async { process::run_voter(Env::system(), conf, VERSION, begin).await.map_err(CliError::from) })
 }
 
 /// Runs a replica until the process is stopped.
