@@ -28,6 +28,8 @@ use crate::state::{Outcome, Rejection, session_of};
 pub const CALLER_METADATA: &str = "cinnabar-caller";
 /// Attempts to forward a write when the leader changes in the meantime.
 const FORWARDS_MAX: usize = 3;
+/// Least time that a former leader has to answer a forwarded call, after another voter is known to lead.
+const FORMER_LEADER_WAIT: Duration = Duration::from_millis(400);
 
 /// Admits a caller's proposal of `bytes`, and runs it to completion even if the client disconnects: until then its
 /// bytes are in memory, and count against the caller's share.
@@ -158,7 +160,7 @@ async fn route(
         match propose_here(node, voter, gated, command.clone()).await {
             Ok(outcome) => return Ok(outcome),
             Err(Refusal::Raft(RaftProblem::NotLeader(Some((id, leader))))) if id != voter.id() => {
-                match forward(node, id, &leader, caller, command.clone()).await {
+                match while_it_leads(voter, id, Box::pin(forward(node, id, &leader, caller, command.clone()))).await {
                     Ok(outcome) => return Ok(outcome),
                     Err(status) if status.code() == tonic::Code::Unavailable => last = status,
                     Err(status) => return Err(status),
@@ -170,6 +172,25 @@ async fn route(
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     Err(last)
+}
+
+/// Waits for a call to the leader `id`. A new leader is known long before a connection notices that a host is silent.
+///
+/// # Errors
+/// The call's; `UNAVAILABLE` once another voter leads. The call may have had its effect then.
+async fn while_it_leads<T>(
+    voter: &Voter,
+    id: NodeId,
+    mut call: impl Future<Output = Result<T, Status>> + Unpin,
+) -> Result<T, Status> {
+    let mut is_former = false;
+    loop {
+        match tokio::time::timeout(FORMER_LEADER_WAIT, &mut call).await {
+            Ok(answer) => return answer,
+            Err(_) if is_former => return Err(Status::unavailable("the former leader has not answered; try again")),
+            Err(_) => is_former = voter.leader().is_some_and(|(leader, _)| leader != id),
+        }
+    }
 }
 
 /// Forwards a caller's command to the leader.
@@ -201,7 +222,9 @@ pub async fn forward_get(
     voter: &Arc<Voter>,
     request: proto::GetRequest,
 ) -> Result<Response<proto::GetResponse>, Status> {
-    KvClient::new(leader_channel(node, voter)?).max_decoding_message_size(MESSAGE_BYTES_MAX).get(request).await
+    let (id, leader) = other_leader(voter)?;
+    let mut client = KvClient::new(channel(node, &leader)).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    while_it_leads(voter, id, Box::pin(client.get(request))).await
 }
 
 /// A channel to the leader, for calls that only the leader answers.
@@ -209,11 +232,15 @@ pub async fn forward_get(
 /// # Errors
 /// `UNAVAILABLE` if no other voter is known to be the leader.
 pub fn leader_channel(node: &Arc<Node>, voter: &Arc<Voter>) -> Result<Channel, Status> {
+    other_leader(voter).map(|(_, leader)| channel(node, &leader))
+}
+
+fn other_leader(voter: &Voter) -> Result<(NodeId, raft::Node), Status> {
     let (id, leader) = voter.leader().ok_or_else(|| Status::unavailable("no leader is known"))?;
     if id == voter.id() {
         return Err(Status::unavailable("leadership is changing; try again"));
     }
-    Ok(channel(node, &leader))
+    Ok((id, leader))
 }
 
 /// A channel to another voter. The last one is kept, because it usually goes to the leader.
