@@ -247,6 +247,15 @@ impl Draft {
         let not_before_ms = planned.not_before_ms.max(after_history);
         Ok(Self { changes, conditions, wraps: planned.wraps, not_before_ms, signed_ms: planned.signed_ms })
     }
+
+    /// The conditions that a revocation, a rotation or a restriction breaks. The log keeps a wrapped key even if they
+    /// fail, so the store confirms them before it gets one.
+    fn rules(&self) -> Vec<Condition> {
+        let is_rule = |condition: &&Condition| {
+            matches!(RecordKey::parse(condition.key.as_bytes()), Ok(RecordKey::System(_) | RecordKey::Restriction))
+        };
+        self.conditions.iter().filter(is_rule).cloned().collect()
+    }
 }
 
 /// The changes that a change waits for.
@@ -419,6 +428,10 @@ impl Publisher {
             // Planned without the locks first, so that a rejection or an answer that changes nothing does not wait for
             // other changes.
             let (mut draft, mut given) = self.draft(&mut plan, turn)?;
+            if !draft.wraps.is_empty() && !self.confirm(draft.rules()).await? {
+                tokio::time::sleep(CATCH_UP).await;
+                continue;
+            }
             let mut locks = None;
             if !draft.changes.is_empty() {
                 let is_planted = simulation::is_planted("newer-conditions");

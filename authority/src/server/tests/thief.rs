@@ -5,6 +5,8 @@
 mod histories;
 mod scene;
 
+use std::sync::Arc;
+
 use cinnabar_abe::SecretBytes;
 use cinnabar_authority_api::ZoneId;
 use cinnabar_authority_api::http::SecretText;
@@ -12,7 +14,9 @@ use cinnabar_thief::{Names, check};
 
 use self::scene::{Scene, Site};
 use super::world::{certificate_for, new_key};
-use crate::customers::uploads::Upload;
+use crate::customers::uploads::{Upload, Uploads};
+use crate::customers::zones::LimitsChange;
+use crate::problem::Problem;
 
 const EU: &str = "region: EU";
 const NOT_FRANCE: &str = "not country: FR";
@@ -250,14 +254,9 @@ fn every_row_of_the_threat_models_table_names_a_test() {
     }
 }
 
-#[tokio::test]
-async fn the_keys_of_writes_that_failed_are_reported() {
-    let mut scene = Scene::new().await;
-    scene.upload("old", EU).await;
-    let mut thief = scene.steal("fra-1").await;
-    // This process never sees the revocation.
-    let (late, zone, key) = (scene.world.rival_uploads(), "shop".parse::<ZoneId>().unwrap(), new_key());
-    scene.revoke("fra-1").await;
+/// Sends a certificate and a secret to a process whose records are outdated; returns the certificate's rejection.
+async fn upload_late(late: &Arc<Uploads>) -> Problem {
+    let (zone, key) = ("shop".parse::<ZoneId>().unwrap(), new_key());
     let upload = Upload {
         certificate: Some(certificate_for(&["new.shop.example"], &key, |_| ())),
         private_key: Some(SecretText::new(key.serialize_pem())),
@@ -270,8 +269,30 @@ async fn the_keys_of_writes_that_failed_are_reported() {
         late.create("test", &zone, upload),
         late.put_secret("test", &zone, "api".parse().unwrap(), secret, Upload::default())
     );
-    assert!(secret.is_err() && cert.unwrap_err().advice().unwrap().contains("may have reached"));
+    assert!(secret.is_err());
+    cert.unwrap_err()
+}
+
+#[tokio::test]
+async fn an_authority_that_has_missed_a_revocation_sends_no_key_to_the_store() {
+    let mut scene = Scene::new().await;
+    let (old, _) = scene.upload("old", EU).await;
+    let (mut thief, late) = (scene.steal("fra-1").await, scene.world.rival_uploads());
+    scene.revoke("fra-1").await;
+    upload_late(&late).await;
+    assert_eq!(scene.opened(&mut thief), Names::from([old]));
+}
+
+#[tokio::test]
+async fn the_keys_of_writes_that_failed_are_reported() {
+    let mut scene = Scene::new().await;
+    scene.upload("old", EU).await;
+    let (mut thief, late) = (scene.steal("fra-1").await, scene.world.rival_uploads());
+    let limits = LimitsChange { changes_per_minute: Some(9_999), ..LimitsChange::default() };
+    scene.world.api.zones.change("test", &"shop".parse().unwrap(), None, limits).await.unwrap();
+    assert!(upload_late(&late).await.advice().unwrap().contains("may have reached"));
     scene.world.follow(&scene.world.api.uploads.publisher);
+    scene.revoke("fra-1").await;
     let opened = scene.opened(&mut thief);
     assert_eq!(opened.len(), 3);
     check(&opened, &scene.reported(None).await, &Names::new()).unwrap();

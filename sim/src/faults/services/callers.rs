@@ -352,6 +352,7 @@ impl Shared {
     /// Stores a new certificate, in place of `replaced` if that is given.
     async fn upload(&self, rest: &Rest, name: usize, policy: usize, replaced: Option<String>) -> Answer {
         let (spki_sha256, body) = self.certificate(name, policy).expect("a certificate for a name can be made");
+        self.trace.note(format_args!("key {} for n{name}, with {}", hex::encode(spki_sha256), body["acknowledge"]));
         let (method, path) = match replaced {
             Some(id) => (Method::PUT, format!("/v1/zones/{ZONE}/certificates/{id}")),
             None => (Method::POST, format!("/v1/zones/{ZONE}/certificates")),
