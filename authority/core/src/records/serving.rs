@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use cinnabar_authority_api::records::{Cert, Sni};
+use cinnabar_authority_api::records::{Cert, Sni, SniCert};
 use cinnabar_authority_api::{CertId, Hostname, RecordKey};
 
 use crate::records::publisher::{Plan, PublishError, Publisher};
@@ -64,8 +64,10 @@ fn name(record_index: &RecordIndex, plan: &mut Plan, id: &CertId, fresh: Option<
         plan.end::<Sni>(RecordKey::Sni(hostname.clone()));
         return;
     }
-    // Another process may have deleted a certificate that is only now listed.
-    for cert in certs.iter().filter(|cert| cert.id != *id && !before.contains(cert)) {
+    // Another process may have deleted a certificate that is only now listed. And one that leaves the list may be newer
+    // than this process knows: the name's record can be read before it.
+    let differs = |cert: &&SniCert| cert.id != *id && certs.contains(cert) != before.contains(cert);
+    for cert in certs.iter().chain(&before).filter(differs) {
         plan.rest_on(RecordKey::Cert(cert.zone.clone(), cert.id.clone()));
     }
     plan.put(Sni { hostname: hostname.clone(), certs });

@@ -265,3 +265,21 @@ async fn an_upload_is_not_ordered_against_a_certificate_that_was_replaced_meanwh
     });
     assert!(matches!(written.await, Err(PublishError::Contended)));
 }
+
+#[tokio::test]
+async fn a_name_that_was_read_before_its_certificate_does_not_lose_it() {
+    let (world, body) = (World::new().await, || upload(&["www.shop.example"]));
+    let (id, stale) = (world.stored(&body()).await, world.rival_publisher());
+    let first = stale.read::<Cert>(&RecordKey::Cert("shop".parse().unwrap(), id.parse().unwrap())).await;
+    let first = first.unwrap().unwrap().into_content().unwrap();
+    world.stored(&body()).await;
+    let name = RecordKey::Sni("www.shop.example".parse().unwrap()).to_bytes();
+    let (record, index) = world.store.0.lock().records[&name].clone();
+    stale.record_index().write().take(&name, &record, index).unwrap();
+    let written = stale.transact(|record_index| {
+        let mut plan = Plan::new();
+        serving::put(record_index, &mut plan, &first, &[]);
+        Ok::<_, PublishError>((plan, ()))
+    });
+    assert!(matches!(written.await, Err(PublishError::Contended)));
+}
