@@ -26,7 +26,7 @@ use anyhow::Context;
 use cinnabar_authority::audit::read_merged;
 use cinnabar_authority_api::records::State;
 use cinnabar_authority_api::verify::AnyContent;
-use cinnabar_authority_api::{RecordKey, Verifier};
+use cinnabar_authority_api::{Kind, RecordKey, Verifier};
 use cinnabar_harness::random::Random;
 use tempfile::TempDir;
 
@@ -321,6 +321,15 @@ impl Services {
     /// Requests that are still open, in a line; empty if there are none.
     pub fn problem(&self) -> String {
         self.callers.ledger().problem()
+    }
+
+    /// Has the authority that [`Services::close`] asks read the other one's uploads? A request would wait for that.
+    pub fn is_read(&self) -> bool {
+        self.leader().process.running().is_some_and(|app| {
+            let record_index = app.publisher.record_index().read();
+            let mut keys = self.records.indexes().filter(|(key, _)| matches!(key.kind(), Kind::Cert | Kind::Former));
+            keys.all(|(key, index)| record_index.standing(key).mod_index >= index)
+        })
     }
 
     /// All data that the invariants need at the end.

@@ -131,6 +131,9 @@ impl Run<'_> {
         self.sign_all(SIGNED)?;
         self.have(STEAL, |services, system| services.steal(system))?;
         self.look_closely()?;
+        if !self.until(ANSWERED, |run| run.services.as_ref().is_none_or(Services::is_read))? {
+            return self.fail("liveness", format!("within {ANSWERED:?} the leading authority has not read the store"));
+        }
         let Some(services) = &mut self.services else { return Ok(()) };
         match services.close(&mut Random::from_seed(self.input.seed)) {
             Ok(closing) => self.ask_each(|invariant| invariant.end_services(&closing)),

@@ -88,6 +88,11 @@ impl Records {
         self.known.iter().filter_map(|(key, known)| Some((key, known.record.as_ref()?.as_ref()?)))
     }
 
+    /// The log index of every record that verifies.
+    pub fn indexes(&self) -> impl Iterator<Item = (&RecordKey, u64)> {
+        self.known.iter().filter(|(_, known)| known.record.is_some()).map(|(key, known)| (key, known.mod_index))
+    }
+
     /// Version of a record.
     pub fn version(&self, key: &RecordKey) -> u64 {
         self.known.get(key).and_then(|known| known.record.as_ref()).map_or(0, Checked::version)
